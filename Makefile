@@ -1,5 +1,5 @@
 # The commands of the project; each is a line or two of ordinary tools in the project's own virtual environment, .venv.
-# They work on a fresh clone with Python 3.11-3.13 (`demo` also with 3.10, `wheel` and `wheels` with 3.10-3.15), a C++17 compiler and, optionally, nvcc.
+# They work on a fresh clone with Python 3.15, a C++17 compiler and, optionally, nvcc.
 
 PYTHON ?= python3
 BIN := .venv/bin
@@ -18,7 +18,8 @@ NATIVE := $(shell find csrc cuda cmake -type f ! -name '*.md' 2>/dev/null) CMake
 DROP_FOREIGN_TESTS := rm -rf .venv/lib/python*/site-packages/tests
 define BUILD_TOOLS
 @test -x $(BIN)/python || $(PYTHON) -m venv .venv
-$(PIP) torch==2.13.0 scikit-build-core pybind11 cmake ninja
+$(PIP) uv
+$(UV) -c constraints.txt torch scikit-build-core pybind11 cmake ninja
 endef
 
 .DEFAULT_GOAL := help
@@ -36,7 +37,6 @@ help:  ## list the commands
 # clang-tidy finds pybind11's headers. uv installs the tools, for which pip would take minutes.
 .venv/installed: $(NATIVE) .venv/modules
 	$(BUILD_TOOLS)
-	$(PIP) uv
 	$(UV) -c constraints.txt -r pyproject.toml --extra gan --extra dev
 	$(DROP_FOREIGN_TESTS)
 	@echo "building dance: about three CPU minutes, and twelve more with nvcc, on all cores"
@@ -56,7 +56,6 @@ demo: $(or $(wildcard .venv/installed),.venv/installed-for-demo)  ## train a GAN
 
 # The demo's build, and the packages of the extra `test`. uv follows the overrides of pyproject.toml, and so gets no desktop OpenCV.
 .venv/installed-for-test: .venv/installed-for-demo
-	$(PIP) uv
 	$(UV) -c constraints.txt -r pyproject.toml --extra test
 	$(DROP_FOREIGN_TESTS)
 	@touch $@

@@ -11,14 +11,12 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import dance
 from benchmarks.markdown import command_of
 
 RESULTS = Path(__file__).parent / "results"
-
-_Row = TypeVar("_Row")
 
 
 @dataclass(kw_only=True)
@@ -80,7 +78,7 @@ def load(path: Path) -> Findings | None:
     return Findings(**json.loads(path.read_text())) if path.exists() else None
 
 
-def read_rows(path: Path, row_type: Callable[..., _Row]) -> list[_Row]:
+def read_rows[Row](path: Path, row_type: Callable[..., Row]) -> list[Row]:
     """Returns the dataclasses in a JSON list, and none without the file."""
     return [row_type(**row) for row in json.loads(path.read_text())] if path.exists() else []
 

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Everything that needs a GPU, the most valuable results first. Each stage has a time limit, and none stops the next.
-#   benchmarks/gpu_check.sh prepare      with a network: fetches what the stages need into wheels/, for PYTHON_VERSION (3.12)
+#   benchmarks/gpu_check.sh prepare      with a network: fetches what the stages need into wheels/, for PYTHON_VERSION (3.15)
 #                                        and MACHINE (this one's: x86_64 or aarch64)
 #   benchmarks/gpu_check.sh [STAGE...]   on a machine with nvcc, torch and a GPU, with or without a network. Stages:
 #     build lowrank images train fit test two bench memcheck   the default: 30 minutes and the build at most
@@ -28,7 +28,7 @@ if [ "${1:-}" = prepare ]; then
   for tag in manylinux_2_28 manylinux_2_17 manylinux2014 manylinux_2_12 manylinux2010 manylinux1; do
     platforms+=(--platform "${tag}_${MACHINE:-$(uname -m)}")
   done
-  "$python" -m pip download --quiet --only-binary=:all: --implementation cp --python-version "${PYTHON_VERSION:-3.12}" \
+  "$python" -m pip download --quiet --only-binary=:all: --implementation cp --python-version "${PYTHON_VERSION:-3.15}" \
     "${platforms[@]}" --dest wheels "${needs[@]}" || exit
   echo "gpu-check: wheels/ holds $(ls wheels/*.whl | wc -l) wheels, $(du -sh wheels | cut -f1)"
   exit

@@ -1,12 +1,11 @@
 """The typed face of the C++ extension (csrc/bindings); import dance.codecs._native instead."""
 
-from collections.abc import Mapping, Sequence
-from typing import Any, TypeAlias, TypedDict
+from collections.abc import Buffer, Mapping, Sequence
+from typing import Any, TypedDict
 
 from numpy.typing import NDArray
-from typing_extensions import Buffer
 
-Readable: TypeAlias = Buffer | NDArray[Any]
+type Readable = Buffer | NDArray[Any]
 
 class Spec:
     """The parameters of a codec as a header carries them; immutable."""
@@ -219,8 +218,8 @@ def decode_tensors(jobs: Sequence[tuple[int, tuple[int, int, int, bool], int, me
     """Returns whether each (address, folded shape, form, bytes) was decoded; see csrc/messages/columns.h."""
 
 # A convolution's outputs, kernel, stride and padding, and the fields of `Norm` in csrc/networks/kernels.h.
-_Convolution: TypeAlias = Sequence[int]
-_Norm: TypeAlias = tuple[int, int, int, float, int, int, int]
+type _Convolution = Sequence[int]
+type _Norm = tuple[int, int, int, float, int, int, int]
 
 class Filter:
     """See csrc/networks/layers.h. Arrays are addresses."""
@@ -251,9 +250,9 @@ def find_norm_grads(count: int, norm: _Norm, grads: Sequence[int], /) -> None:
     """``grads`` are the fields of `NormGrads`."""
 
 # The fields of `Images` in csrc/images/layout.h, and of `Rounding` in csrc/images/rounding.h.
-_Images: TypeAlias = tuple[int, int, Sequence[int], Sequence[int]]
-_Floats: TypeAlias = Sequence[float]
-_Rounding: TypeAlias = tuple[_Floats, _Floats, _Floats, _Floats, int, bool, bool]
+type _Images = tuple[int, int, Sequence[int], Sequence[int]]
+type _Floats = Sequence[float]
+type _Rounding = tuple[_Floats, _Floats, _Floats, _Floats, int, bool, bool]
 
 def encode_images(images: _Images, rounding: _Rounding, codes: int, /) -> bytes | None:
     """Here and below, ``codes`` is the address of int16 codes, or 0; see csrc/images/codec.h."""

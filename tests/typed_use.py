@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, assert_type
 
 import torch
 from torch.nn.parallel import DistributedDataParallel
-from typing_extensions import assert_type
 
 import dance
 import dance.distributed as dd

@@ -28,17 +28,19 @@ jobs:
     env:
       DEBIAN_FRONTEND: noninteractive
       DANCE_CI_BASE: ${{ github.event.pull_request.base.sha || github.event.before }}
-      # The simulated GPU needs a build of torch without CUDA.
-      PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
+      UV_TORCH_BACKEND: cpu # saves gigabytes
     steps:
       - name: Install the system's packages
         run: |
           apt-get update -qq
-          apt-get install -y -qq --no-install-recommends ca-certificates git python3-dev python3-venv
+          apt-get install -y -qq --no-install-recommends ca-certificates git
       - uses: actions/checkout@v6
         with:
           fetch-depth: 0
           persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: .ci/run
         if: github.event_name == 'push' || github.event_name == 'pull_request'
@@ -53,8 +55,8 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - { torch: "2.6", python: "3.11" } # some tools of the extra dev need 3.11
-          - { torch: newest, python: "3.13" }
+          - { torch: "2.6", python: "3.13" } # the last that it has a build for
+          - { torch: newest, python: "3.15" }
     env:
       PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
       UV_TORCH_BACKEND: cpu

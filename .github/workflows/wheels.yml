@@ -21,7 +21,7 @@ jobs:
         kind: [cuda, cpu, arm, sdist]
     # Debian 12: with its GCC and glibc, cmake/manylinux.cmake links for the glibc that docs/index.md names.
     container:
-      image: python:3.11-bookworm
+      image: python:3.15-bookworm
       options: --init
     env:
       DEBIAN_FRONTEND: noninteractive

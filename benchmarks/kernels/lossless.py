@@ -114,7 +114,7 @@ def installed() -> dict[str, Coder]:
     for name, (package, make) in LIBRARIES.items():
         try:
             coders[name.format(version(package))] = make()
-        except ImportError as error:  # noqa: PERF203
+        except ImportError as error:
             print(f"{name.replace(' {}', '')} is left out: {error}; pip install {package}", file=sys.stderr)
     return coders
 

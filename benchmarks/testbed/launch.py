@@ -11,7 +11,6 @@ from collections.abc import Callable, Sequence
 from datetime import timedelta
 from functools import partial
 from multiprocessing.connection import Connection, wait
-from typing import TypeVar
 
 import torch
 import torch._dynamo  # optimizers and DDP import it, which takes seconds
@@ -23,13 +22,12 @@ from benchmarks.testbed.profiles import Profile
 _FORK = multiprocessing.get_context("fork")
 _PR_SET_PDEATHSIG = 1
 _TIMEOUT = timedelta(minutes=15)
-_T = TypeVar("_T")
 
 
-def run(function: Callable[..., _T], world: int, profile: Profile, *args: object) -> list[_T]:
+def run[T](function: Callable[..., T], world: int, profile: Profile, *args: object) -> list[T]:
     """Returns ``function(rank, world, *args)`` of each rank of a gloo group with such links."""
 
-    def in_group(rank: int, bed: Testbed) -> _T:
+    def in_group(rank: int, bed: Testbed) -> T:
         dist.init_process_group("gloo", f"file://{folder}/store", _TIMEOUT, world, rank)
         return function(rank, world, *args)
 
@@ -37,11 +35,11 @@ def run(function: Callable[..., _T], world: int, profile: Profile, *args: object
         return run_nodes(in_group, world, profile)
 
 
-def run_nodes(function: Callable[[int, Testbed], _T], world: int, profile: Profile) -> list[_T]:
+def run_nodes[T](function: Callable[[int, Testbed], T], world: int, profile: Profile) -> list[T]:
     """Returns ``function(rank, bed)`` of each node, which has torchrun's environment but no group."""
     all_done = _FORK.Barrier(world)
 
-    def at_node(rank: int) -> _T:
+    def at_node(rank: int) -> T:
         bed.move_into(rank)
         os.environ.update(
             RANK=str(rank),
@@ -63,7 +61,7 @@ def run_nodes(function: Callable[[int, Testbed], _T], world: int, profile: Profi
         return side_by_side([partial(at_node, rank) for rank in range(world)])
 
 
-def side_by_side(jobs: Sequence[Callable[[], _T]]) -> list[_T]:
+def side_by_side[T](jobs: Sequence[Callable[[], T]]) -> list[T]:
     """Returns the results of ``jobs``, each from a process of its own. RuntimeError if one fails."""
     processes = {}
     try:

@@ -12,14 +12,12 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from os import PathLike, fspath
 from os.path import expanduser, isfile  # isfile is False for a text that is longer than any file name
-from typing import TypeAlias, TypeVar
 
 from dance.bandwidth.trace import Trace, is_synthetic, parse_trace
 from dance.bandwidth.units import BYTES_PER_MEGABIT, parse_mbps, parse_seconds
 from dance.base.read_text import add_error_context, read_text
 
-T = TypeVar("T")
-LinksLike: TypeAlias = "str | PathLike[str] | Trace | Links"
+type LinksLike = "str | PathLike[str] | Trace | Links"
 
 _BETWEEN_RATES = re.compile(r"/(?!\s*s(?:ec|$|/))")  # not the slash in Mbit/s
 _NODE_RANGE = r"\d+\s*(?:-\s*\d*\s*)?"
@@ -186,7 +184,7 @@ class _Clause:
     location: str = ""  # file and line, as a prefix for error messages
 
 
-def parse_node_values(text: str, num_nodes: int, parse: Callable[[str], T]) -> dict[int, T]:
+def parse_node_values[T](text: str, num_nodes: int, parse: Callable[[str], T]) -> dict[int, T]:
     """Returns the value of each node in ``text``, converted by ``parse``.
 
     Clauses are separated by ``;``: ``10mbit,5ms; 0: 1gbit; 3,5-7: 1mbit; 8-: 2mbit``. A clause without nodes

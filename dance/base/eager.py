@@ -5,18 +5,14 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from functools import wraps
-from typing import ParamSpec, TypeVar
-
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
 
 
-def run_eagerly(function: Callable[_P, _T]) -> Callable[_P, _T]:
+def run_eagerly[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Makes ``function`` end a graph, like `torch.compiler.disable`, but without importing the compiler."""
-    untraced: Callable[_P, _T] | None = None
+    untraced: Callable[P, T] | None = None
 
     @wraps(function)
-    def call(*args: _P.args, **kwargs: _P.kwargs) -> _T:
+    def call(*args: P.args, **kwargs: P.kwargs) -> T:
         nonlocal untraced
         if "torch._dynamo" not in sys.modules:
             return function(*args, **kwargs)

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import gc
-from typing import TypeVar, cast
-
-_T = TypeVar("_T")
+from typing import cast
 
 
-def find_instances(base: type[_T], *, with_frozen: bool = False) -> list[_T]:
+def find_instances[T](base: type[T], *, with_frozen: bool = False) -> list[T]:
     """Returns the instances of ``base`` and its subclasses, in no fixed order. It takes tens of milliseconds.
 
     To see those that `gc.freeze` has hidden, ``with_frozen`` unfreezes all objects and freezes them again.
@@ -20,7 +18,7 @@ def find_instances(base: type[_T], *, with_frozen: bool = False) -> list[_T]:
     if must_unfreeze:
         gc.collect()  # garbage must not be frozen
         gc.unfreeze()
-    instances = [cast(_T, referrer) for referrer in gc.get_referrers(*classes) if type(referrer) in classes]
+    instances = [cast(T, referrer) for referrer in gc.get_referrers(*classes) if type(referrer) in classes]
     if must_unfreeze:
         gc.freeze()
     return instances

@@ -7,7 +7,7 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from dance.base.transcript import SILENT, mute, say
 from dance.base.write_text import escape_invisible, format_duration
@@ -15,7 +15,6 @@ from dance.base.write_text import escape_invisible, format_duration
 if TYPE_CHECKING:
     import rich.progress
 
-Item = TypeVar("Item")
 
 # The pause between two lines is half of the time so far, within these bounds.
 _MIN_PAUSE_S = 5.0
@@ -92,7 +91,7 @@ class Progress:
         return f"{self._title}: {', '.join(parts)}"
 
 
-def track_progress(items: Iterable[Item], total: int, title: str) -> Iterator[Item]:
+def track_progress[Item](items: Iterable[Item], total: int, title: str) -> Iterator[Item]:
     """Yields the items, and shows the progress. Of several processes on a machine, only the first does."""
     if os.environ.get("LOCAL_RANK", "0") != "0":
         yield from items

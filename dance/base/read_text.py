@@ -82,7 +82,7 @@ def read_json(path: str | Path, max_nbytes: int = _MAX_DOCUMENT_NBYTES) -> Any:
 
 def read_toml(path: str | Path) -> dict[str, Any]:
     """Returns the values of a TOML file."""
-    import tomli  # unlike tomllib, it is in Python 3.10, and limits the depth of names
+    import tomli  # unlike tomllib, it limits the depth of names
 
     text = read_text(path, _MAX_TOML_NBYTES)
     try:

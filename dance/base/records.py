@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 import reprlib
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import msgspec
 from msgspec import Meta
@@ -31,8 +31,6 @@ _NOUNS = {
 _SHORT = reprlib.Repr()
 _SHORT.maxlist = 1
 
-_T = TypeVar("_T")
-
 
 class RecordError(ValueError):
     """The ``problem`` of a value. Its ``field`` is a path such as "runs[0].noise", or "" for the whole."""
@@ -43,7 +41,7 @@ class RecordError(ValueError):
         self.problem = problem
 
 
-def convert(value: object, record_type: type[_T], *, strict: bool = True) -> _T:
+def convert[T](value: object, record_type: type[T], *, strict: bool = True) -> T:
     """Returns an untrusted ``value`` as ``record_type``, or raises RecordError.
 
     Unless it is ``strict``, a text such as "true" stands for its value.

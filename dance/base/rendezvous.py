@@ -47,7 +47,7 @@ def listen(host: str, port: int) -> socket.socket:
     for family, address in _resolve_for_peers(host, port):
         try:
             return socket.create_server(address, family=family, backlog=socket.SOMAXCONN)
-        except OSError as error:  # noqa: PERF203 - it is the reason for the loop
+        except OSError as error:
             if error.errno not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):  # no address of this machine
                 raise
     has_ipv6 = socket.has_dualstack_ipv6()

@@ -13,13 +13,12 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from dance.base.files import make_folder, write_atomic
 from dance.errors import DanceError
 
 Part = dict[str, Any]  # describes a rank's part of a checkpoint: "step", "run", "rank" and other JSON values
-_PartT = TypeVar("_PartT", bound=Mapping[str, Any])
 _MAX_LOST_FOLDERS = 8
 
 
@@ -71,7 +70,7 @@ class CheckpointStore:
             try:
                 _write_files(folder, contents)
                 return
-            except DanceError as error:  # noqa: PERF203 - it is the reason for the loop
+            except DanceError as error:
                 if not isinstance(error.__cause__, (FileNotFoundError, FileExistsError)):
                     raise
         _write_files(folder, contents)
@@ -103,9 +102,9 @@ def read_verified(file: Path, digest: str) -> bytes | None:
     return data if hash_bytes(data) == digest else None
 
 
-def gather_checkpoint_parts(
-    local_parts: Sequence[_PartT], all_gather: Callable[[dict[str, Any]], Sequence[Mapping[str, Any]]]
-) -> dict[tuple[int, str], dict[int, _PartT]]:
+def gather_checkpoint_parts[PartT: Mapping[str, Any]](
+    local_parts: Sequence[PartT], all_gather: Callable[[dict[str, Any]], Sequence[Mapping[str, Any]]]
+) -> dict[tuple[int, str], dict[int, PartT]]:
     """Returns the parts that any rank can read, by (step, run) and rank, newest first and equal at all ranks.
 
     Args:
@@ -115,7 +114,7 @@ def gather_checkpoint_parts(
     parts = []
     for message in all_gather({"parts": local_parts}):
         parts += message["parts"]
-    checkpoints: dict[tuple[int, str], dict[int, _PartT]] = {}
+    checkpoints: dict[tuple[int, str], dict[int, PartT]] = {}
     for part in sorted(parts, key=lambda part: part["rank"]):
         parts_by_rank = checkpoints.setdefault((part["step"], part["run"]), {})
         parts_by_rank[part["rank"]] = part

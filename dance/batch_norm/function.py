@@ -12,7 +12,7 @@ from __future__ import annotations
 import functools
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
@@ -20,7 +20,7 @@ from torch.nn import functional as F  # noqa: N812
 
 from dance.batch_norm.transforms import is_vectorized
 
-Vectors: TypeAlias = Sequence[Tensor] | Tensor  # with a value per channel; a matrix has them as its rows
+type Vectors = Sequence[Tensor] | Tensor  # with a value per channel; a matrix has them as its rows
 
 
 class Call(Protocol):
@@ -134,7 +134,7 @@ class _Joined(torch.autograd.Function):
 def _join(own: Tensor, joined: Tensor, call: Call, stage: str) -> Tensor:
     if is_vectorized(own):
         return joined + (own - own.detach())
-    result: Tensor = _Joined.apply(own, joined, call, stage)  # type: ignore[no-untyped-call]
+    result: Tensor = _Joined.apply(own, joined, call, stage)
     return result
 
 

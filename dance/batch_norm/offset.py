@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass
-from typing import TypeAlias, TypedDict
+from typing import TypedDict
 
 import numpy as np
 import torch
@@ -13,7 +13,7 @@ from torch import Tensor
 
 from dance.batch_norm.function import Vectors
 
-Pair: TypeAlias = NDArray[np.float64]  # of shape (2, channels)
+type Pair = NDArray[np.float64]  # of shape (2, channels)
 
 _RATE = 0.1  # the weight of the latest batch in the recent pair
 _MAX_RECORDS = 256  # that wait on the device

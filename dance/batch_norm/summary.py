@@ -16,7 +16,7 @@ from __future__ import annotations
 import zlib
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import NamedTuple, TypeAlias, TypedDict
+from typing import NamedTuple, TypedDict
 
 import numpy as np
 import torch
@@ -26,7 +26,7 @@ from torch import Tensor
 from dance.batch_norm.names import is_moments
 from dance.batch_norm.offset import Pair
 
-Vector: TypeAlias = NDArray[np.float32]
+type Vector = NDArray[np.float32]
 
 _ROWS = 24
 _NAME_BYTES = 4

@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 
@@ -286,7 +286,7 @@ class CudaMachine:
         pass
 
 
-Machine: TypeAlias = CpuMachine | CudaMachine
+type Machine = CpuMachine | CudaMachine
 
 
 def _use_in_cupy(stream: Any) -> Any:

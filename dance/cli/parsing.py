@@ -10,12 +10,10 @@ from argparse import ArgumentParser
 from collections.abc import Mapping, Sequence
 from dataclasses import fields, is_dataclass, replace
 from itertools import pairwise
-from typing import Any, NoReturn, TypeVar, get_args, get_origin
+from typing import Any, NoReturn, get_args, get_origin
 
 from dance.base.write_text import escape_invisible
 from dance.cli.flags import Flag, add_flag, get_default, get_nested_prefix, iterate_flags, suggest_closest
-
-Config = TypeVar("Config")
 
 
 class _Parser(ArgumentParser):
@@ -29,7 +27,7 @@ class _Parser(ArgumentParser):
         self.exit(2, escape_invisible(f"{self.prog}: {message.removeprefix('argument ')}") + "\n")
 
 
-def parse(config_class: type[Config], program: str, description: str, arguments: list[str]) -> Config:
+def parse[Config](config_class: type[Config], program: str, description: str, arguments: list[str]) -> Config:
     """Returns an instance of a dataclass from the arguments. Exits after `--help` and after errors."""
     return build_config(config_class, read_flags(config_class, program, description, arguments))
 
@@ -109,7 +107,7 @@ def _normalize_spelling(arguments: Sequence[str], flags: Sequence[Flag]) -> list
     return words
 
 
-def build_config(
+def build_config[Config](
     config_class: type[Config], value_by_path: Mapping[str, object], default: Any = None, prefix: str = ""
 ) -> Config:
     """Returns a copy of `default`, or a new instance if it is None, with the parsed values in its fields.

@@ -31,7 +31,6 @@ Terms:
 from __future__ import annotations
 
 import reprlib
-from typing import TypeAlias
 
 from dance.codecs import _native, dense, sparse
 from dance.codecs.base import CLASSES, PYTHON_ID, Codec, Layout, hash_name
@@ -54,7 +53,7 @@ __all__ = [
 __all__ += dense.__all__
 __all__ += sparse.__all__
 
-Like: TypeAlias = "Codec | str"  # every codec argument takes the value or its text
+type Like = "Codec | str"  # every codec argument takes the value or its text
 
 CODECS: tuple[type[Codec], ...] = (*DENSE, *SPARSE, Rice)  # those of csrc/codec_api.h: all but Lossless
 _ALL: tuple[type[Codec], ...] = (*CODECS, Lossless)

@@ -13,7 +13,7 @@ from dataclasses import MISSING, Field, dataclass, field, fields
 from difflib import get_close_matches
 from functools import lru_cache
 from operator import index
-from typing import Any, ClassVar, Protocol, TypeAlias, TypeVar
+from typing import Any, ClassVar, Protocol
 from zlib import crc32
 
 import numpy as np
@@ -32,8 +32,7 @@ _RESERVED_NAMES = ("auto", "lowrank", "powersgd")
 CLASSES: dict[str, type[Codec]] = {}  # by name: the built-in codecs, and those that this process has defined
 
 # For N elements: the parameters for the core, the maximum payload bytes, and whether that size is exact.
-Layout: TypeAlias = "tuple[_native.Spec, int, bool]"
-C = TypeVar("C", bound="Codec")
+type Layout = "tuple[_native.Spec, int, bool]"
 
 
 class Parsable(Protocol):
@@ -42,9 +41,6 @@ class Parsable(Protocol):
     __dataclass_fields__: ClassVar[dict[str, Field[Any]]]
     name: ClassVar[str]
     examples: ClassVar[tuple[str, ...]]
-
-
-P = TypeVar("P", bound=Parsable)
 
 
 def _new_layout_cache() -> tuple[dict[int, Layout], ...]:
@@ -165,7 +161,7 @@ class Codec:
         return _native.Spec(id=self.id, count=hash_name(self.name) if self.is_python else 0)
 
     @classmethod
-    def from_spec(cls: type[C], spec: _native.Spec, numel: int) -> C:
+    def from_spec[C: Codec](cls: type[C], spec: _native.Spec, numel: int) -> C:
         """Returns the codec that a header of ``numel`` elements describes; ValueError if there is none."""
         return cls()
 
@@ -289,7 +285,7 @@ def of_text(text: str) -> Codec:
     return parse(text, CLASSES)
 
 
-def parse(text: str, classes: Mapping[str, type[P]]) -> P:
+def parse[P: Parsable](text: str, classes: Mapping[str, type[P]]) -> P:
     """Returns the codec of ``classes`` that ``text`` describes; a ValueError lists the valid options."""
     name, colon, options_text = text.partition(":")
     codec_class = classes.get(name.strip())

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from typing import ClassVar, TypeVar
+from typing import ClassVar
 
 from dance.codecs import _native
 from dance.codecs.base import Codec, check_choice, check_integer
@@ -36,7 +36,6 @@ ROUNDINGS = ("nearest", "stochastic")  # by the lowest bit of the header's mode
 _BLOCK_RANGE = (32, 4096)
 _MX_BLOCK = 32  # elements per scale in the microscaling formats
 _EDEN_BLOCK = 1024
-B = TypeVar("B", bound="_Blocks")
 # Each operation rounds within 2^-24 and a code is at most 127 steps of its scale: half a step grows to no
 # more than 0.5 + 127 * 2^-22 of one.
 _ARITHMETIC = 1.0 + 2.0**-12
@@ -134,7 +133,7 @@ class _Blocks(Codec):
         return _native.Spec(id=self.id, block=self.block)
 
     @classmethod
-    def from_spec(cls: type[B], spec: _native.Spec, numel: int) -> B:
+    def from_spec[B: _Blocks](cls: type[B], spec: _native.Spec, numel: int) -> B:
         return cls(block=spec.block)
 
 

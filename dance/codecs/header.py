@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from operator import index
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 
@@ -19,7 +19,7 @@ from dance.errors import FrameError
 MAX_NUMEL = 1 << 28
 
 # The expected codec (None: any that this version knows), shape, and dtype (a name, or torch's or NumPy's).
-Expect: TypeAlias = "tuple[Like | None, Sequence[int], Any]"
+type Expect = "tuple[Like | None, Sequence[int], Any]"
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -5,13 +5,13 @@ from __future__ import annotations
 import inspect
 import math
 from functools import lru_cache
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
 import numpy as np
 
 from dance.errors import FrameError
 
-Floats: TypeAlias = "np.ndarray[Any, np.dtype[np.float32]]"
+type Floats = "np.ndarray[Any, np.dtype[np.float32]]"
 
 _SIGNATURES = {"encode": ("self", "x"), "decode": ("self", "data", "shape")}
 _PROBE_NUMEL = 4096

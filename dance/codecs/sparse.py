@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, ClassVar, TypeVar
+from typing import TYPE_CHECKING, ClassVar
 
 import numpy as np
 
@@ -25,7 +25,6 @@ _DEFAULT_BLOCK = 4096
 _BY_NAME = {codec_class.name: codec_class for codec_class in DENSE}
 _BY_ID = {codec_class.id: codec_class for codec_class in DENSE}
 _UNCOMPRESSED = Uncompressed()
-S = TypeVar("S", bound="_Selected")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -120,7 +119,7 @@ class _Selected(Sparse):
         return self._make_spec(self.count(numel), scope=self.block if self.scope == "block" else 0)
 
     @classmethod
-    def from_spec(cls: type[S], spec: _native.Spec, numel: int) -> S:
+    def from_spec[S: _Selected](cls: type[S], spec: _native.Spec, numel: int) -> S:
         values = _read_values_codec(spec)
         if spec.scope:
             ratio = _ratio_from_count(spec.count, spec.scope)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import reprlib
-from typing import Any, TypeAlias
+from typing import Any
 
 from dance.codecs import Codec, Like
 from dance.codecs import codec as to_codec
@@ -14,7 +14,7 @@ from dance.lowrank.settings import LowRankCodec
 UNCOMPRESSED = to_codec("none")
 
 # A codec (text or value), "auto" or another policy, or PowerSGD (text or settings).
-Algorithm: TypeAlias = "Like | PowerSGD | Any"
+type Algorithm = "Like | PowerSGD | Any"
 
 
 def parse_algorithm(text: str) -> Codec | PowerSGD | LowRankCodec:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import weakref
-from typing import Literal, TypeAlias, get_args
+from typing import Literal, get_args
 
 import torch
 import torch.distributed as dist
@@ -17,7 +17,7 @@ from dance.ddp.overlap import submit_bucket
 from dance.distributed import Work
 from dance.distributed.engine.request import Bundle, Request
 
-BatchNormSetting: TypeAlias = Literal["local", "all-nodes", "all-ranks"]
+type BatchNormSetting = Literal["local", "all-nodes", "all-ranks"]
 
 _LOG = logging.getLogger("dance.ddp")
 _EVERY = 10  # steps between two rounds
@@ -28,7 +28,7 @@ class AllRanksNorm:
     """The BatchNorm layers of a DDP module. With the setting "local" it does nothing."""
 
     def __init__(self, setting: BatchNormSetting) -> None:
-        if setting not in get_args(BatchNormSetting):
+        if setting not in get_args(BatchNormSetting.__value__):
             raise ValueError(
                 "CompressionState: expected batch_norm 'local' or 'all-ranks', also spelled 'all-nodes', "
                 f"got {setting!r}"

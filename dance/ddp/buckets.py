@@ -12,19 +12,17 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate, pairwise
 from operator import is_
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import torch
 
 from dance.plan import Span
 
-Method = TypeVar("Method")  # how gradients are reduced: a codec, a policy, or a role in PowerSGD
-
 _SHORT_RUN_NUMEL = 256  # for shorter runs, an index of all elements is faster than one copy per run
 
 
 @dataclass(kw_only=True)
-class BucketPart(Generic[Method]):
+class BucketPart[Method]:
     """Gradients of a bucket that are reduced as one vector with ``codec``.
 
     ``positions`` are their positions in the bucket, ``shapes`` their sizes as flat tensors, and ``runs``
@@ -95,7 +93,7 @@ class Bucket:
             shaped_copy = grad.clone().view(shape)
             grad.as_strided(shape, strides).copy_(shaped_copy)
 
-    def parts(
+    def parts[Method](
         self, settings: Sequence[object], choose: Callable[[str, torch.Size], Method]
     ) -> list[BucketPart[Method]]:
         """Groups the gradients by the method that ``choose(name, shape)`` returns, a part per method.
@@ -117,7 +115,7 @@ class Bucket:
         self._settings = settings
         return self._parts
 
-    def _make_part(self, codec: Method, positions: Sequence[int]) -> BucketPart[Method]:
+    def _make_part[Method](self, codec: Method, positions: Sequence[int]) -> BucketPart[Method]:
         """Returns the part of the gradients at ``positions``, with adjacent ones merged into runs."""
         runs: list[Span] = []
         previous_stop = None
@@ -183,7 +181,7 @@ class Batch:
         start, stop = self.bucket.spans[position]
         return self.buffer[start:stop]
 
-    def take(self, part: BucketPart[Method], *, whole: bool = False) -> list[torch.Tensor]:
+    def take[Method](self, part: BucketPart[Method], *, whole: bool = False) -> list[torch.Tensor]:
         """Returns the gradients of ``part`` as flat tensors; with ``whole``, as a single one.
 
         They may be copies, so call `put_back` after changing them.
@@ -195,7 +193,7 @@ class Batch:
         views = self._get_views(part)
         return [torch.cat(views)] if whole and len(views) > 1 else views
 
-    def put_back(self, part: BucketPart[Method], grads: Sequence[torch.Tensor]) -> None:
+    def put_back[Method](self, part: BucketPart[Method], grads: Sequence[torch.Tensor]) -> None:
         """Copies the result of `take` to its place, if it was a copy."""
         index = self._get_index(part)
         if index is not None:
@@ -208,10 +206,10 @@ class Batch:
                 for view, grad in zip(views, torch.split(grads[0], sizes), strict=True):
                     view.copy_(grad)
 
-    def _get_index(self, part: BucketPart[Method]) -> torch.Tensor | None:
+    def _get_index[Method](self, part: BucketPart[Method]) -> torch.Tensor | None:
         return None if self.buffer is None else part.index(self.buffer.device)
 
-    def _get_views(self, part: BucketPart[Method]) -> list[torch.Tensor]:
+    def _get_views[Method](self, part: BucketPart[Method]) -> list[torch.Tensor]:
         if self.buffer is None:
             return [self.grads[position] for position in part.positions]
         return [self.buffer[start:stop] for start, stop in part.runs]

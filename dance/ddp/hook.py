@@ -11,7 +11,7 @@ first step of a resumed run follows it.
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -32,7 +32,7 @@ from dance.distributed.engine.group import get_state
 from dance.lowrank.look_ahead import LookAhead, Optimizers
 from dance.lowrank.peers import connect_ahead
 
-GradBucket: TypeAlias = dist.GradBucket  # type: ignore[attr-defined,name-defined,unused-ignore]
+type GradBucket = dist.GradBucket  # type: ignore[attr-defined,name-defined,unused-ignore]
 _COMPRESSIBLE_DTYPES = tuple(getattr(torch, name) for name in DTYPES)
 
 
@@ -243,4 +243,4 @@ def _reduce_uncompressed(group: dist.ProcessGroup | None, bucket: GradBucket) ->
     buffer.mul_(1.0 / dist.get_world_size(group))  # as DDP does without a hook; torch's hook divides
     work = dist.all_reduce(buffer, group=group, async_op=True)
     assert work is not None
-    return work.get_future().then(lambda _: buffer)  # type: ignore[no-any-return]
+    return work.get_future().then(lambda _: buffer)

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeAlias, cast
+from typing import cast
 
 import torch
 import torch.distributed as dist
@@ -30,8 +30,8 @@ from dance.distributed.engine.residuals import Residual, add_keeping_rounding_er
 from dance.lowrank.settings import LowRankCodec
 from dance.policy import Policy
 
-Futures: TypeAlias = list[Future[torch.Tensor]]
-CodecPart: TypeAlias = BucketPart[Codec | Policy]
+type Futures = list[Future[torch.Tensor]]
+type CodecPart = BucketPart[Codec | Policy]
 _SMALL_MATRIX_NUMEL = 1 << 14  # larger matrices are reduced one by one
 _WINDOW_NBYTES = 1 << 23  # holds one of DDP's usual buckets of 25 MB in int8
 
@@ -54,7 +54,7 @@ class _AsTiles:
     """The gradient is sent by "lowrank"."""
 
 
-_Method: TypeAlias = _AsFactors | _BesideFactors | _AsTiles | Codec | Policy
+type _Method = _AsFactors | _BesideFactors | _AsTiles | Codec | Policy
 
 
 def reduce_batch(state: CompressionState, batch: Batch) -> Futures:

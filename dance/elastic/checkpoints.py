@@ -13,7 +13,7 @@ import warnings
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, TypedDict, TypeVar, cast
+from typing import Any, TypedDict, cast
 
 import torch
 
@@ -36,8 +36,6 @@ from dance.errors import DanceError
 from dance.state.optimizer_states import load_state, save_state
 
 _RANDOM = "random"  # the name of the part with torch's global random state
-
-_Message = TypeVar("_Message", bound=Mapping[str, object])
 
 
 class _SaveNotice(TypedDict):
@@ -407,7 +405,7 @@ class Checkpoints:
             return 0, 1
         return rank_and_world()
 
-    def _all_gather(self, message: _Message) -> list[_Message]:
+    def _all_gather[Message: Mapping[str, object]](self, message: Message) -> list[Message]:
         """Returns the messages of all ranks, in order of rank. They travel as JSON."""
         _, world = self._get_rank_and_world()
         if world == 1:
@@ -417,7 +415,7 @@ class Checkpoints:
         messages = gather_settings(message, gather)
         if messages is None:  # all are equal
             return [message] * world
-        return cast("list[_Message]", messages)
+        return cast("list[Message]", messages)
 
 
 class _GlobalGenerators:

@@ -44,7 +44,7 @@ class ReplicaGroup(dist.ProcessGroup):
         group: dist.ProcessGroup,
         sum_shard: Callable[[torch.Tensor, dist.ProcessGroup], None],
     ) -> None:
-        super().__init__(group.rank(), group.size())  # type: ignore[call-arg]
+        super().__init__(group.rank(), group.size())
         self.group = group
         self._message = message
         self._sum_shard = sum_shard

@@ -18,7 +18,6 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, replace
 from hashlib import blake2b
-from typing import TypeVar
 from weakref import WeakKeyDictionary
 
 import torch
@@ -49,7 +48,6 @@ _TENSOR_OVERHEAD_NBYTES = 4096  # a bound on the name and header of a tensor in 
 _MAX_RESETS = 3  # consecutive steps with non-finite weights after which a node leaves
 _MIN_WORLD_SIZE = 3  # the smallest that keeps a majority after losing one rank
 _REPLICA_COUNTS: WeakKeyDictionary[dist.ProcessGroup, int] = WeakKeyDictionary()  # calls of `make_replica`
-_Addressed = TypeVar("_Addressed", Message, Expected)
 
 
 class GossipReplica:
@@ -336,6 +334,8 @@ def _digest_layout(model: ModelTensors) -> str:
     return blake2b(json.dumps(layout, sort_keys=True).encode(), digest_size=8).hexdigest()
 
 
-def _readdress(messages: Sequence[_Addressed], ids: Mapping[int, int]) -> list[_Addressed]:
+def _readdress[Addressed: (Message, Expected)](
+    messages: Sequence[Addressed], ids: Mapping[int, int]
+) -> list[Addressed]:
     """Returns copies of ``messages`` whose sources and targets are translated by ``ids``."""
     return [replace(message, source=ids[message.source], target=ids[message.target]) for message in messages]

@@ -6,7 +6,7 @@ import secrets
 import weakref
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -30,8 +30,6 @@ from dance.integrations.migration import convert_run
 from dance.integrations.options import check_gradient_options
 from dance.local_sgd import LocalSGD
 from dance.local_sgd.shards import check_optimizer
-
-_Json = TypeVar("_Json")
 
 
 class Run(Attachment):
@@ -80,7 +78,7 @@ class Run(Attachment):
     def __setstate__(self, state: Mapping[str, Any]) -> None:
         vars(self).update(convert_run(state))
 
-    def gather(self, value: _Json) -> list[_Json]:
+    def gather[Json](self, value: Json) -> list[Json]:
         """Returns the JSON ``value`` of each rank of the trainer; all of them call it."""
         _, world = rank_and_world()
         if world == 1:

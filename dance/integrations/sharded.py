@@ -5,7 +5,7 @@ Local SGD treats each model group as a site.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, TypeGuard, TypeVar
+from typing import TYPE_CHECKING, Any, TypeGuard
 
 import torch
 import torch.distributed as dist
@@ -22,7 +22,6 @@ if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
     from torch.distributed.tensor import DTensor
 
-_Codec = TypeVar("_Codec")
 WITHIN_SITES = (
     "shard the model within each site, as with ParallelismConfig(dp_replicate_size=SITES, "
     "dp_shard_size=RANKS_OF_A_SITE), or leave every out to compress the collectives of FSDP"
@@ -66,7 +65,7 @@ def is_sharded(model: torch.nn.Module) -> bool:
     return has_fsdp
 
 
-def choose_codec(model: torch.nn.Module, codec: _Codec) -> _Codec | str:
+def choose_codec[Codec](model: torch.nn.Module, codec: Codec) -> Codec | str:
     """Returns ``codec``, or in place of "recommended" the best one for ``model``."""
     if codec != RECOMMENDED:
         return codec

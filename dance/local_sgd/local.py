@@ -15,7 +15,7 @@ import warnings
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime, timedelta
 from operator import attrgetter
-from typing import Any, Generic, Literal, TypeVar
+from typing import Any, Literal
 
 import torch
 import torch.distributed as dist
@@ -47,10 +47,8 @@ from dance.local_sgd.shared_model import Options, SharedModel
 from dance.local_sgd.sites import check_replicas, find_placement
 from dance.local_sgd.stats import collect_stats
 
-_T = TypeVar("_T")
 
-
-class _ForwardedAttribute(Generic[_T]):
+class _ForwardedAttribute[T]:
     """A descriptor that forwards an attribute of `LocalSGD` to one of its parts.
 
     With ``every = _ForwardedAttribute("schedule")``, ``self.every`` is ``self._rounds.schedule.every``.
@@ -62,13 +60,13 @@ class _ForwardedAttribute(Generic[_T]):
     def __set_name__(self, owner: type, name: str) -> None:
         self._name = name
 
-    def __get__(self, local: LocalSGD | None, owner: type | None = None) -> _T:
+    def __get__(self, local: LocalSGD | None, owner: type | None = None) -> T:
         if local is None:  # accessed on the class
             return self  # type: ignore[return-value]
-        value: _T = getattr(self._get_part(local), self._name)
+        value: T = getattr(self._get_part(local), self._name)
         return value
 
-    def __set__(self, local: LocalSGD, value: _T) -> None:
+    def __set__(self, local: LocalSGD, value: T) -> None:
         setattr(self._get_part(local), self._name, value)
 
 

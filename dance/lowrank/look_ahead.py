@@ -14,7 +14,7 @@ import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, Literal, TypeAlias, TypedDict
+from typing import Any, Literal, TypedDict
 
 import torch
 from torch.optim import Optimizer
@@ -33,10 +33,10 @@ from dance.step_hooks import (
     stop_observing,
 )
 
-Optimizers: TypeAlias = Optimizer | Sequence[Optimizer]
-Length: TypeAlias = float | Literal["auto"]
-_Step: TypeAlias = MixedStep | BufferedStep
-_Arguments: TypeAlias = tuple[tuple[object, ...], dict[str, object]]
+type Optimizers = Optimizer | Sequence[Optimizer]
+type Length = float | Literal["auto"]
+type _Step = MixedStep | BufferedStep
+type _Arguments = tuple[tuple[object, ...], dict[str, object]]
 
 _LOG = logging.getLogger("dance.lowrank")
 _ADAM_STEPS = {inspect.unwrap(adam.step) for adam in (torch.optim.Adam, torch.optim.AdamW)}

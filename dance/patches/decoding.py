@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Callable, Iterator, Mapping, MutableMapping
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -30,7 +30,7 @@ from dance.patches.patch import (
     verify_digests,
 )
 
-Indices: TypeAlias = NDArray[np.intp]
+type Indices = NDArray[np.intp]
 
 
 def apply(tensors: Mapping[str, Any], patch: Patch | Any) -> None:

@@ -9,13 +9,13 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Container, Mapping
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
-Tensor: TypeAlias = Any  # of PyTorch or NumPy, which have no common type
-ByteArray: TypeAlias = NDArray[np.uint8]
+type Tensor = Any  # of PyTorch or NumPy, which have no common type
+type ByteArray = NDArray[np.uint8]
 
 PIECE = 1 << 24  # elements per piece; each has its own checksum, and streaming holds one at a time
 # Without storage, `data_ptr` is only an offset. Addresses from here on skip the slower check for that.

@@ -6,7 +6,7 @@ Each piece of a tensor becomes a `Job` for the core, which returns its payload a
 from __future__ import annotations
 
 from collections.abc import Hashable, Mapping, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 from dance.codecs import _native
 from dance.patches import cuda
@@ -24,7 +24,7 @@ from dance.patches.patch import (
 
 _BATCH_NBYTES = 1 << 28  # tensor bytes encoded per call of the core; this bounds copies from a GPU
 
-_OldAndNew: TypeAlias = "tuple[View | None, View]"
+type _OldAndNew = "tuple[View | None, View]"
 
 
 def digest(tensors: Mapping[str, Any]) -> str:

@@ -15,7 +15,7 @@ import time
 import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from dance.patches.downloads import Downloader
 from dance.patches.index import Fingerprint, Step, Version
@@ -24,8 +24,6 @@ from dance.patches.locations import Location
 from dance.patches.patch import LOG, WrongBaseError
 from dance.patches.target import UNKNOWN_DIGEST, OnChange, Target
 from dance.patches.weights import collect_tensors, find_mesh
-
-_Result = TypeVar("_Result")
 
 
 class Follower:
@@ -218,8 +216,8 @@ class Follower:
 
         return broadcast_records(read, self._mesh)
 
-    def _run_on_first(self, function: Callable[[], _Result]) -> _Result:
+    def _run_on_first[Result](self, function: Callable[[], Result]) -> Result:
         """Runs ``function`` on the first rank. All get its result as JSON, and so take the same steps."""
         [text] = self._read_on_first(lambda: [json.dumps(function()).encode()])
-        result: _Result = json.loads(text)
+        result: Result = json.loads(text)
         return result

@@ -79,7 +79,7 @@ class Location:
                 options["headers"] = self._add_user_headers({"Cache-Control": "no-cache"})
             return bytes(self._fs.cat_file(self._join(name), **options))
 
-    def stream(self, name: str) -> Generator[bytes, None, None]:
+    def stream(self, name: str) -> Generator[bytes]:
         """Yields a file in blocks, as it arrives."""
         options: dict[str, Any] = {"cache_type": "none"}
         if self.is_web:

@@ -21,7 +21,7 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from hashlib import blake2b
-from typing import IO, Annotated, Any, NamedTuple, TypeAlias
+from typing import IO, Annotated, Any, NamedTuple
 
 import msgspec
 import numpy as np
@@ -42,7 +42,7 @@ _CHECKSUM_NBYTES = 4
 _MAX_INDEX_NBYTES = 100_000_000  # the limit of safetensors for headers
 _MAX_TENSOR_NBYTES = (1 << 63) - 1
 
-Source: TypeAlias = "ByteArray | IO[bytes]"
+type Source = "ByteArray | IO[bytes]"
 Count = Annotated[int, msgspec.Meta(ge=0)]
 _TensorType = tuple[str, Annotated[tuple[Count, ...], msgspec.Meta(max_length=64)]]  # dtype and shape
 # An entry in the index: its name, old and new type, changed elements, and payload sizes or tied row.

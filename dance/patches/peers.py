@@ -88,7 +88,7 @@ class GroupLocation(_Peers):
     def read(self, name: str) -> bytes:
         return b"".join(self.stream(name))
 
-    def stream(self, name: str) -> Generator[bytes, None, None]:
+    def stream(self, name: str) -> Generator[bytes]:
         self._send(self._src, name.encode())
         blocks = iter(partial(self._receive, self._src), b"")
         try:

@@ -9,7 +9,7 @@ import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
 from itertools import chain, islice
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -35,7 +35,7 @@ from dance.patches.weights import (
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
 
-OnChange: TypeAlias = Callable[[str, Tensor, Tensor], object]  # takes a name, flat indices and new values
+type OnChange = Callable[[str, Tensor, Tensor], object]  # takes a name, flat indices and new values
 UNKNOWN_DIGEST = ""  # equals that of no version
 
 

@@ -9,7 +9,7 @@ import json
 import re
 from collections.abc import Mapping
 from types import EllipsisType
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, NamedTuple
 
 from dance.patches.elements import MemoryRange, Tensor, View
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 Box = list[list[int]]  # [start, stop] for each dimension
 Batch = list[tuple[str, Box]]  # each box with the name of its tensor
-_Slices: TypeAlias = "tuple[slice | EllipsisType, ...]"
+type _Slices = "tuple[slice | EllipsisType, ...]"
 _WRAPPER_PREFIXES = re.compile(r"^(module\.)+|(_orig_mod|_checkpoint_wrapped_module)\.(module\.)?")
 
 

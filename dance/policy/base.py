@@ -5,7 +5,7 @@ from __future__ import annotations
 import reprlib
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
-from typing import Any, NamedTuple, TypeAlias, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -22,8 +22,7 @@ from dance.plan import COLLECTIVES, Plan, plan
 from dance.policy.migration import convert_policy
 from dance.policy.normal import size_share
 
-Figures: TypeAlias = "npt.NDArray[np.float64]"
-P = TypeVar("P", bound="Policy")
+type Figures = "npt.NDArray[np.float64]"
 
 # The reason reported for a send that `is_alone`, which is not compressed.
 ALONE = "one rank sends nothing; say how many there are: Send(..., world=4)"
@@ -316,7 +315,7 @@ class Policy:
     round: int
     _latest: dict[tuple[str, str], Codec]  # the codec in use, by kind and target
 
-    def __new__(cls: type[P], *args: Any, **kwargs: Any) -> P:
+    def __new__[P: Policy](cls: type[P], *args: Any, **kwargs: Any) -> P:
         if (args or kwargs) and cls.__init__ is object.__init__:
             raise TypeError(f"{cls.__name__}() takes no arguments")
         policy = super().__new__(cls)

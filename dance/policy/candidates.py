@@ -10,7 +10,6 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from decimal import ROUND_DOWN, Context
 from functools import cache, lru_cache
-from typing import TypeAlias
 
 from dance.codecs import Codec, Like, Lossless, Rice, Uncompressed
 from dance.codecs import codec as to_codec
@@ -44,7 +43,7 @@ _ROUNDOFFS = {"float16": 2.0**-11, "bfloat16": 2.0**-8}  # of a result
 _THREE_DIGITS = Context(prec=3, rounding=ROUND_DOWN)
 _LOG = logging.getLogger("dance")
 
-Lists: TypeAlias = "Sequence[Like] | Mapping[str, Sequence[Like]]"
+type Lists = "Sequence[Like] | Mapping[str, Sequence[Like]]"
 
 
 class CandidateCodecs:

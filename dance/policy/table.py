@@ -13,7 +13,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence, Sized
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Protocol, TypeAlias, TypeVar
+from typing import Any, Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -27,9 +27,8 @@ from dance.policy.base import Cost, Send, estimate_links
 FORMAT = "dance calibration"
 VERSION = 1
 Array = npt.NDArray[np.float64]
-T = TypeVar("T")
 # Converts an entry of a file; ``[f]`` applies f to each item of a list.
-Reader: TypeAlias = "Callable[[Any], object] | list[Callable[[Any], object]]"
+type Reader = "Callable[[Any], object] | list[Callable[[Any], object]]"
 _AXES = ("numels", "mbps", "deviations")
 
 
@@ -135,7 +134,7 @@ def format_table_json(format_name: str, table: TimingTable, **values: object) ->
     return json.dumps({**head, **values, "seconds": table.seconds.tolist()}, indent=1)
 
 
-def read_table(
+def read_table[T](
     path: str | Path, format_name: str, make: Callable[..., T], command: str, **readers: Reader
 ) -> T:
     """Reads a file of `format_table_json`, and returns ``make(**entries)``.

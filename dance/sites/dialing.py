@@ -115,7 +115,7 @@ async def _request_tunnel(proxy: socket.socket, request: str) -> None:
 async def _label_failure(name: str, attempt: Attempt) -> socket.socket:
     try:
         return await attempt()
-    except (OSError, asyncio.TimeoutError) as error:
+    except (TimeoutError, OSError) as error:
         raise OSError(f"{name}: {describe_error(error)}") from None
 
 

@@ -349,7 +349,7 @@ class Door(asyncssh.SSHServer, asyncssh.SSHListener):
         """Returns whether the site is still there: it then refuses this channel."""
         try:
             await asyncio.wait_for(self.connection.open_connection(PLANS, 1), _ANSWER_S)
-        except asyncio.TimeoutError:
+        except TimeoutError:
             return False
         except FAILURES:
             pass

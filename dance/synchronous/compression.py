@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial
-from typing import TypeAlias
 
 import torch
 import torch.distributed as dist
@@ -31,7 +30,7 @@ from dance.synchronous.memory import find_affordable_bits
 from dance.synchronous.nonfinite import hide_nonfinite, restore_nonfinite
 from dance.synchronous.rounds import Round
 
-GradientCodec: TypeAlias = LowRankCodec | Codec
+type GradientCodec = LowRankCodec | Codec
 
 
 def parse_codec(setting: Like | LowRankCodec) -> GradientCodec:

@@ -6,7 +6,7 @@ import logging
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from torch import Tensor
 
@@ -20,7 +20,6 @@ from dance.synchronous.streaming import collect_tensors, iterate_messages
 _LOG = logging.getLogger("dance.synchronous")
 _OMITTED = "omitted tensor"  # the key of a dictionary that stands for a tensor, and has its checksum
 _MAX_INLINE_NBYTES = 64
-_Tree = TypeVar("_Tree")
 
 
 class UnsendableError(ValueError):
@@ -41,8 +40,8 @@ def map_tensors(tree: object, function: Callable[[str, Tensor], object], path: s
     return tree
 
 
-def copy_to_cpu(tree: _Tree) -> _Tree:
-    return cast(_Tree, map_tensors(tree, lambda _, tensor: tensor.to("cpu", copy=True)))
+def copy_to_cpu[Tree](tree: Tree) -> Tree:
+    return cast(Tree, map_tensors(tree, lambda _, tensor: tensor.to("cpu", copy=True)))
 
 
 def list_tensors(tree: object) -> dict[str, Tensor]:

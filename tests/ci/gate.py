@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import subprocess
 import sys
+import tomllib
 from collections.abc import Iterable
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
-import tomllib
 
 from . import outcomes
 
@@ -30,7 +30,7 @@ def _is_accepted(outcome: outcomes.Outcome) -> bool:
 def _read_release_time(root: Path) -> datetime:
     release = (root / ".ci" / "release").read_text().strip()
     printed = subprocess.check_output(["git", "log", "-1", "--format=%ct", release], cwd=root, text=True)
-    return datetime.fromtimestamp(int(printed), timezone.utc)
+    return datetime.fromtimestamp(int(printed), UTC)
 
 
 def find_overdue(root: Path, node_ids: Iterable[str]) -> dict[str, str]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import csv
 import subprocess
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
 
@@ -61,7 +61,7 @@ class Recorder:
         if report.passed and report.when != "call":
             return
         reason = _get_skip_reason(report) if report.skipped else ""
-        now = datetime.now(timezone.utc).replace(microsecond=0)
+        now = datetime.now(UTC).replace(microsecond=0)
         outcome = Outcome(report.nodeid, report.outcome, self._commit, now, reason)
         with self._path.open("a", newline="") as file:
             csv.writer(file, delimiter="\t", lineterminator="\n").writerow(outcome)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import sys
 from collections.abc import Callable
 from copy import deepcopy
 from typing import Any
@@ -146,8 +145,7 @@ def _one_compresses(rank: int) -> str:
 def test_a_timeout_says_that_ranks_may_differ() -> None:
     direct, compressed = run_ranks(_one_compresses, 2)
     assert "differ in codec, min_bytes, or the size" in compressed
-    if sys.version_info >= (3, 11):  # older ones know no notes
-        assert "differ in codec, min_bytes, or the size" in direct
+    assert "differ in codec, min_bytes, or the size" in direct
 
 
 def test_the_names_are_those_of_the_collectives() -> None:

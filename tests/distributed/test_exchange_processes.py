@@ -255,7 +255,7 @@ def _alone(rank: int, timeout_s: float | None) -> list[str]:
     for _ in range(2):
         try:
             exchange.deliver([], [expect])
-        except dance.PeerError as error:  # noqa: PERF203
+        except dance.PeerError as error:
             errors.append(str(error))
     return errors
 

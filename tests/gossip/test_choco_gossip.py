@@ -73,7 +73,7 @@ def _choco(rank: int) -> dict[str, Any]:
     for arguments in refused:
         try:
             ChocoGossip(*arguments)
-        except ValueError as error:  # noqa: PERF203
+        except ValueError as error:
             errors.append(str(error))
     return {
         "gap": gap,

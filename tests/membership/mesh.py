@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
-from typing import TypeVar, cast
+from typing import cast
 
 from dance.distributed.members.generation import Generation
 
@@ -16,7 +16,6 @@ from .network import Network
 from .store import Decision, Store
 
 _POLL_S = 0.25
-_T = TypeVar("_T")
 
 
 @dataclass(eq=False)
@@ -55,10 +54,10 @@ class Mesh:
         self.is_interrupted = False
         self._is_watching = True
 
-    def gather(self, value: _T) -> list[_T]:
+    def gather[T](self, value: T) -> list[T]:
         """Returns the values of all nodes. It may succeed at some of them and fail at others."""
         self.post(value)
-        return cast("list[_T]", self.collect())
+        return cast("list[T]", self.collect())
 
     def post(self, value: object) -> None:
         if not self.is_interrupted:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import ClassVar, TypeVar
+from typing import ClassVar
 
 from dance.distributed.members import generation
 
@@ -15,7 +15,6 @@ from .network import STORE, Network
 
 _RETRY_S = 0.5
 _HEARTBEAT_KEY = "sign/"
-_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, eq=False)
@@ -180,7 +179,7 @@ class TCPStore(Store):
                 self._network.send(self.process.node, STORE, self._deliver_writes)
             self._writes.append(write)
 
-    def request(self, operation: str, execute: Callable[[], _T]) -> _T:
+    def request[T](self, operation: str, execute: Callable[[], T]) -> T:
         """Returns the server's answer. A request may take effect although its answer is lost."""
         with self._lock:
             self.server.on_request(self.process.node, operation)

@@ -21,13 +21,13 @@ import shutil
 import string
 import sys
 import tempfile
+import tomllib
 from collections.abc import Iterator, Sequence
 from contextlib import redirect_stderr, redirect_stdout, suppress
 from dataclasses import asdict, dataclass
 from functools import cache, partial
 from pathlib import Path
 
-import tomllib
 from released import archives
 from released.launching import launch
 

@@ -1,4 +1,4 @@
-// A simulated CUDA device for builds of torch without CUDA: tensors with device "cuda" whose memory is the host's.
+// A simulated CUDA device: tensors with device "cuda" whose memory is the host's.
 //
 // torch's own dispatcher, autograd, futures and DistributedDataParallel treat them as CUDA tensors. Operations run on
 // the CPU, at once; order.h tells where a GPU could run them in another order. New memory is filled with 0xff, which is
@@ -6,6 +6,7 @@
 //
 // With SIMULATED_OTHER it is an accelerator of another kind (PrivateUse1), with the limits of Apple's: it has no
 // float64, and a copy to any memory of the host that does not block is late.
+#include <ATen/core/CachingHostAllocator.h>
 #include <ATen/detail/CUDAHooksInterface.h>
 #include <ATen/detail/PrivateUse1HooksInterface.h>
 #include <ATen/ops/_reshape_alias_native.h>
@@ -24,6 +25,7 @@
 #include <mutex>
 
 #include "order.h"
+#include "real_kernels.h"
 
 extern "C" int PyGILState_Check();
 extern "C" void* PyEval_SaveThread();
@@ -170,7 +172,7 @@ struct HostTimer final : c10d::Timer {
 }  // namespace
 
 namespace c10d {
-C10_REGISTER_TYPED_CLASS(TimerRegistry, kDevice, HostTimer)
+C10_REGISTER_TYPED_CLASS_WITH_PRIORITY(TimerRegistry, kDevice, c10::REGISTRY_PREFERRED, HostTimer)
 }  // namespace c10d
 
 namespace {
@@ -225,6 +227,9 @@ struct PinnedMemory final : c10::Allocator {
 DeviceMemory device_memory;
 PinnedMemory pinned_memory;
 const bool allocates = (c10::SetAllocator(kDevice, &device_memory, 1), true);
+
+// Without one of these, torch asks the hooks for pinned memory.
+const bool forgets_host_allocator = (at::setHostAllocator(kDevice, nullptr, 1), true);
 
 #ifdef SIMULATED_OTHER
 struct Hooks final : at::PrivateUse1HooksInterface {
@@ -511,6 +516,8 @@ const Tensor& resize(const Tensor& self, at::IntArrayRef size, std::optional<at:
   self.unsafeGetTensorImpl()->set_sizes_contiguous(size);
   return self;
 }
+
+const simulated::HiddenKernels hidden_kernels(c10::DispatchKey::KIND);
 
 IMPLEMENT(_, KIND, m) { m.fallback(torch::CppFunction::makeFromBoxedFunction<&run>()); }
 

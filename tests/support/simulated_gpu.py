@@ -1,4 +1,4 @@
-"""Two simulated CUDA devices for builds of torch without CUDA (tests/simulated_cuda says what they do).
+"""Two simulated CUDA devices for machines without a GPU (tests/simulated_cuda says what they do).
 
 `start` makes this process use them until it ends: call it in a process of its own. `faults` then says where
 a GPU could run operations in another order than the tests saw.
@@ -54,8 +54,8 @@ def missing() -> str:
     """Why the devices cannot be simulated here; empty if they can."""
     if torch.__version__ < "2.7":
         return "the simulated GPU does not compile with the headers of torch 2.6"
-    if torch.version.cuda or torch.version.hip:
-        return "this build of torch has GPUs of its own"
+    if torch.version.hip or Path("/dev/nvidiactl").exists():
+        return "this machine has GPUs of its own"
     return "" if shutil.which("c++") else "no C++ compiler (c++) on PATH"
 
 
@@ -73,7 +73,8 @@ def build(*flags: str) -> Path:
         unfinished = made.with_suffix(f".{os.getpid()}")
         includes = [f"-I{home / 'include'}", f"-I{home / 'include/torch/csrc/api/include'}"]
         command = ["c++", "-std=c++20", "-O0", "-fPIC", "-shared", *includes, str(SOURCES / "device.cpp")]
-        command += [*flags, f"-L{home / 'lib'}", "-lc10", "-ltorch_cpu", "-o", str(unfinished)]
+        command += ["-fno-access-control", *flags]
+        command += [f"-L{home / 'lib'}", "-lc10", "-ltorch_cpu", "-o", str(unfinished)]
         result = subprocess.run(command, capture_output=True, text=True, check=False)
         assert result.returncode == 0, result.stderr
         unfinished.replace(made)

@@ -175,7 +175,7 @@ def run_cases(rank, world):
             expected, results = case(torch.device("cpu")), case(device)
             assert {each.device for each in results} == {device}
             found[name] = [[each.detach().cpu() for each in some] for some in (expected, results)]
-        except Exception:  # noqa: PERF203
+        except Exception:
             found[name] = traceback.format_exc()
     return found
 

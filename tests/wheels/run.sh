@@ -10,7 +10,7 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 root=$PWD
 work=$root/build/wheels
-read -ra pythons <<<"${PYTHONS:-3.10 3.11 3.12 3.13 3.14 3.15}"
+read -ra pythons <<<"${PYTHONS:-3.13 3.14 3.15}"
 [ $# -gt 0 ] || set -- cuda cpu arm sdist
 if [[ " $* " == *" arm "* ]]; then
   for tool in aarch64-linux-gnu-g++ qemu-aarch64 micromamba; do
@@ -32,7 +32,7 @@ PATH=$work/host/bin:$PATH
 
 # The build's own packages in a folder that every Python uses, chosen for the oldest: scikit-build-core starts from scratch where
 # it finds itself moved.
-uv pip install --quiet --target "$work/tools" --python "$host" --python-version 3.10 --only-binary :all: \
+uv pip install --quiet --target "$work/tools" --python "$host" --python-version 3.13 --only-binary :all: \
   scikit-build-core 'pybind11>=3'
 
 # same_files ARCHIVE-LISTING: it has every file of the package that git knows, and no other but the extension module.

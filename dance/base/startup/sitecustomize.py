@@ -7,7 +7,7 @@ job may call tools in any interpreter, so this file must remain valid in Python 
 import os
 import sys
 
-_OLDEST_PYTHON = (3, 10)  # that can have dance
+_OLDEST_PYTHON = (3, 13)  # that can have dance
 
 if __name__ == "sitecustomize":
     hooks = __import__("dance_hooks") if sys.version_info >= _OLDEST_PYTHON else None

@@ -8,21 +8,21 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from importlib import import_module
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
 import numpy as np
 
 CPU = -1  # as a device; a CUDA device is its ordinal
 
 # An array of any supported library. They have no common base class, and all but NumPy are optional.
-Array: TypeAlias = Any
-Stream: TypeAlias = Any  # a CUDA stream of torch or CuPy
-HostBytes: TypeAlias = "np.ndarray[Any, np.dtype[np.uint8]]"
+type Array = Any
+type Stream = Any  # a CUDA stream of torch or CuPy
+type HostBytes = "np.ndarray[Any, np.dtype[np.uint8]]"
 
 # A plain tuple, because the core builds it in every call. Its fields:
 # address, number of elements, device, the object that owns the memory (keep it alive during the call), and
 # the position of the dtype in `DTYPES` (0 for payloads)
-Memory: TypeAlias = "tuple[int, int, int, Any, int]"
+type Memory = "tuple[int, int, int, Any, int]"
 
 FLOAT32, FLOAT16, BFLOAT16 = range(3)  # positions in dance.codecs.base.DTYPES
 # The largest finite number of each dtype; its conversion from a Python float is exact.

@@ -11,14 +11,11 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from importlib import import_module
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from dance import errors
 from dance.base.threads import count_usable_cores
 from dance.errors import DanceError, PictureError, UnavailableError
-
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 
 # An image of the largest size takes a GB while it is decoded.
 _MAX_THREADS = 4
@@ -53,7 +50,9 @@ def reading(path: Path | str, remedy: str = "save it again, or get it again") ->
         raise DanceError(f"{path}: damaged file ({str(error) or type(error).__name__}); {remedy}") from error
 
 
-def map_in_threads(function: Callable[[Item], Result], items: Iterable[Item]) -> Iterator[Result]:
+def map_in_threads[Item, Result](
+    function: Callable[[Item], Result], items: Iterable[Item]
+) -> Iterator[Result]:
     """Yields ``function(item)`` in order, computed by threads: pillow decodes and resizes without the GIL.
 
     Ctrl-C ends it at once, because items that have not begun are dropped.
@@ -72,7 +71,7 @@ def map_in_threads(function: Callable[[Item], Result], items: Iterable[Item]) ->
         pool.shutdown(wait=False, cancel_futures=True)
 
 
-def thin_out(items: Sequence[Item], count: int) -> list[Item]:
+def thin_out[Item](items: Sequence[Item], count: int) -> list[Item]:
     """Returns up to ``count`` items at even intervals."""
     count = min(count, len(items))
     return [items[row * len(items) // count] for row in range(count)]

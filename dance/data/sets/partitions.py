@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Sequence
 from fractions import Fraction
 from operator import index
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -15,7 +15,6 @@ if TYPE_CHECKING:
     import torch
 
 Indices = NDArray[np.int64]
-_Number = TypeVar("_Number", int, float)
 
 _UINT64_MASK = 2**64 - 1
 _SEED_TAG = 0x70617274  # "part" in ASCII; it separates this random stream from others with the same seed
@@ -88,7 +87,9 @@ def _split_evenly(indices: Indices, num_nodes: int) -> list[Indices]:
     return [np.sort(piece) for piece in np.array_split(indices, num_nodes)]
 
 
-def _parse_positive_number(spec: str, parameter: str, convert: Callable[[str], _Number]) -> _Number:
+def _parse_positive_number[Number: (int, float)](
+    spec: str, parameter: str, convert: Callable[[str], Number]
+) -> Number:
     try:
         value = convert(parameter)
     except ValueError:

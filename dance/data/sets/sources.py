@@ -271,7 +271,7 @@ def _fetch_file(source: Source, file: str, folder: Path, show_progress: bool) ->
         try:
             download(mirror + file, source.sha256[file], folder / file, show_progress)
             return
-        except DownloadError as error:  # noqa: PERF203
+        except DownloadError as error:
             failures.append(f"{mirror}{file}: {error}")
     raise DanceError(
         f"data {source.name!r}: could not download {file} ({'; '.join(failures)}). Check the network and "

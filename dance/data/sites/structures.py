@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import suppress
 from dataclasses import dataclass, field
 from importlib import import_module
-from typing import Any, NamedTuple, Protocol, TypeVar, cast
+from typing import Any, NamedTuple, Protocol, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -37,7 +37,6 @@ _NO_BITS = np.zeros(1, np.uint8)
 
 Layer = tuple[int, str, NDArray[np.bool_]]  # the slice, the structure, and its area in the upright image
 ImagesByKey = Mapping[str, Sequence[str]]  # by the names or identifiers with which a format refers to them
-Parsed = TypeVar("Parsed")
 
 
 class Part(NamedTuple):
@@ -100,7 +99,7 @@ def group_images(paths: Iterable[str], list_keys: Callable[[str], Iterable[str]]
     return images
 
 
-def keep_parsed(
+def keep_parsed[Parsed](
     measure: Callable[[Any], int],
 ) -> Callable[[Callable[[str], Parsed]], Callable[[str], Parsed]]:
     """Caches the last files by their bytes in memory, since each slice needs all files of its series."""

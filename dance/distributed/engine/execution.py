@@ -11,7 +11,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TypeAlias
 
 import torch
 import torch.distributed as dist
@@ -47,7 +46,7 @@ from dance.distributed.transports.transport import Transport
 from dance.distributed.work import Pending, Work, call_when_done, capture_exception
 
 # The part of a call that uses its transport. An enqueued one may return `Transport.collect_error_flags`.
-Body: TypeAlias = "Callable[[Transport], torch.Tensor | None]"
+type Body = "Callable[[Transport], torch.Tensor | None]"
 
 MAX_COPY_NUMEL = 1 << 21  # larger calls read and write their tensors in place, not in a concatenated copy
 _SMALL_COPY_NUMEL = 1 << 16  # likewise for a call that saves memory

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import chain
 from operator import index
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -18,7 +18,7 @@ from dance.plan import CHUNK_NUMEL, Span
 
 # A string, a codec or a policy (`dance.policy`); "auto" is one Auto policy per group. None: the codec of the
 # feedback, with its warm-up; without feedback int8 for a sum, and otherwise an exact one.
-CodecLike: TypeAlias = "str | Codec | Any | None"
+type CodecLike = "str | Codec | Any | None"
 NONE = Uncompressed()
 MIN_BYTES = 65536
 _SUM = dist.ReduceOp.SUM

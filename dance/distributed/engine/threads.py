@@ -9,15 +9,12 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import TypeVar
 
 import torch
 import torch.distributed as dist
 
 from dance.codecs import _native
 from dance.distributed.groups.lifetime import POLL_S, is_gone, is_interruptible
-
-_T = TypeVar("_T")
 
 
 class Worker:
@@ -51,7 +48,7 @@ class Worker:
                 self._thread.start()
         self._tasks.put(task)
 
-    def run(self, task: Callable[[], _T]) -> _T:
+    def run[T](self, task: Callable[[], T]) -> T:
         """Executes ``task`` after all earlier ones and returns its result; on this thread if there are none.
 
         Raises RuntimeError on the worker's own thread (in a callback of a task), which would wait for itself.
@@ -68,7 +65,7 @@ class Worker:
                 return task()
             finally:
                 self._busy.release()
-        results: SimpleQueue[_T] = SimpleQueue()
+        results: SimpleQueue[T] = SimpleQueue()
         self.submit(lambda: results.put(task()))
         return results.get()
 

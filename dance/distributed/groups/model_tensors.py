@@ -10,7 +10,7 @@ from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Se
 from dataclasses import dataclass
 from functools import partial
 from itertools import compress
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 import torch
@@ -27,7 +27,7 @@ from dance.distributed.groups.settings_check import Gather, GroupGather, describ
 from dance.distributed.transports.hierarchy import GroupLike, find_site_place, process_group
 from dance.plan import broadcast_sends
 
-Parameters: TypeAlias = "torch.nn.Module | Mapping[str, torch.Tensor] | Iterable[tuple[str, torch.Tensor]]"
+type Parameters = "torch.nn.Module | Mapping[str, torch.Tensor] | Iterable[tuple[str, torch.Tensor]]"
 
 _BROADCAST_NBYTES = 1 << 25
 _LOSSLESS_NBYTES = 1 << 16  # below this, a second message costs more than compression saves

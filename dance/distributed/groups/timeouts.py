@@ -40,8 +40,8 @@ def guess_causes(error: BaseException) -> str:
 
 
 def add_likely_causes(error: BaseException | None) -> None:
-    """Adds the likely reason of a lost peer to torch's error, as a note (Python 3.11 or later)."""
-    if error is None or not hasattr(error, "add_note"):
+    """Adds the likely reason of a lost peer to torch's error, as a note."""
+    if error is None:
         return
     causes = guess_causes(error)
     note = f"dance.distributed: {causes}"

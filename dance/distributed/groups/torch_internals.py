@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 from weakref import WeakKeyDictionary
 
 import torch
@@ -370,14 +370,11 @@ def work_of_future(future: torch.futures.Future[list[torch.Tensor]]) -> dist.Wor
     return cast(dist.Work, bindings._create_work_from_future(future))
 
 
-_Function = TypeVar("_Function", bound=Callable[..., object])
-
-
-def hide_from_compiler(function: _Function) -> _Function:
+def hide_from_compiler[Function: Callable[..., object]](function: Function) -> Function:
     """Like `torch.compiler.disable` for a function that C++ calls, without seconds of importing dynamo."""
     frames: Any = torch._C._dynamo.eval_frame
     if not hasattr(frames, "set_code_exec_strategy"):  # torch 2.6
-        return cast(_Function, torch._disable_dynamo(function))  # type: ignore[attr-defined]
+        return cast(Function, torch._disable_dynamo(function))  # type: ignore[attr-defined]
     skip = frames._FrameAction.SKIP
     frames.set_code_exec_strategy(function.__code__, frames._FrameExecStrategy(skip, skip))  # callees too
     return function

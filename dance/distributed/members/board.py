@@ -20,7 +20,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from dance.distributed.groups.backends import read_appended
 from dance.distributed.groups.torch_internals import Store
@@ -38,7 +38,6 @@ _MIN_POLL_S = 0.001
 _MAX_POLL_S = 0.25
 _STALL_S = 1.0
 _REPORT_S = 60.0
-_T = TypeVar("_T")
 
 
 class _Entry(NamedTuple):
@@ -287,7 +286,7 @@ class Board:
         chunks_by_rank |= {entry.rank: [b64decode(entry.inline)] for entry in entries if entry.inline}
         return {rank: b"".join(parts) for rank, parts in chunks_by_rank.items() if all(parts)}
 
-    def _request(self, request: Callable[[Store], _T]) -> _T:
+    def _request[T](self, request: Callable[[Store], T]) -> T:
         try:
             return self._client.call(request)
         except RuntimeError as error:

@@ -7,7 +7,7 @@ import uuid
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import timedelta
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from dance.distributed.groups.backends import read_appended
 from dance.distributed.groups.sockets import keep_alive
@@ -17,7 +17,6 @@ from dance.distributed.members.pulse import Target
 
 _TOKEN = "dance/members"
 _OPEN = "open"  # a key that is missing in a restarted store
-_T = TypeVar("_T")
 
 
 class StoreEndedError(RuntimeError):
@@ -133,7 +132,7 @@ class Notes:
 
         return self._call_store(read_values)
 
-    def _call_store(self, request: Callable[[Store], _T]) -> _T:
+    def _call_store[T](self, request: Callable[[Store], T]) -> T:
         """Returns the result of ``request``, which is tried on a new connection if the old one fails."""
         if self._get_meeting is not None and self._get_meeting() is not self._meeting:
             self._meeting = self._get_meeting()

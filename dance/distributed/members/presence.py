@@ -17,7 +17,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum, auto
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from dance.distributed.groups.store_logging import without_store_logging
 from dance.distributed.groups.torch_internals import Store
@@ -35,7 +35,6 @@ _MAX_INTERVAL_S = 1.0
 _POLL_S = 0.02
 _START_S = 600.0  # for a machine to start; both limits are those of the members
 _RESTART_TIMEOUTS = 12.0
-_T = TypeVar("_T")
 
 
 class Verdict(Enum):
@@ -72,7 +71,7 @@ class Client:
         self._keys = keys
         self._store: Store | None = None
 
-    def call(self, request: Callable[[Store], _T]) -> _T:
+    def call[T](self, request: Callable[[Store], T]) -> T:
         """Tries ``request`` on a new connection if the old one fails. Raises RuntimeError if both do."""
         with without_store_logging():
             if self._store is not None:

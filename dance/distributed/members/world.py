@@ -48,7 +48,7 @@ class World(dist.ProcessGroup):
     """
 
     def __init__(self, board: Board, ranks: Sequence[int], name: str) -> None:
-        super().__init__(ranks.index(board.presence.placement.rank), len(ranks))  # type: ignore[call-arg]
+        super().__init__(ranks.index(board.presence.placement.rank), len(ranks))
         self.board = board
         self.collectives: Collectives | None = None
         self.serves_trainer = False

@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Protocol, TypedDict, TypeVar, cast
+from typing import Any, Protocol, TypedDict, cast
 
 import torch
 
@@ -24,7 +24,6 @@ from dance.errors import PeerError, RunEndedError
 _LOG = logging.getLogger("dance.recovery")
 _SPARE_TIMEOUT_S = 5.0  # timeout for connecting to a backup store
 _LATE_SHARE = 0.75  # of the wait for a new group; the rest is for connecting without the late nodes
-_T = TypeVar("_T")
 
 
 class AbortError(PeerError):
@@ -163,7 +162,7 @@ class Recovery:
         """Returns whether a node is lost, asks to join, or has asked for a new group."""
         return bool(self.members.lost() or self.members.waiting() or self.members.is_called())
 
-    def run(self, work: Callable[[], _T]) -> _T:
+    def run[T](self, work: Callable[[], T]) -> T:
         """Returns the result of ``work``, which is called again in a new group after each PeerError."""
         while True:
             try:

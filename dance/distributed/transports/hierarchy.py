@@ -12,7 +12,7 @@ import os
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import chain
-from typing import NamedTuple, TypeAlias, cast
+from typing import NamedTuple, cast
 from weakref import WeakKeyDictionary
 
 import torch
@@ -26,9 +26,9 @@ from dance.distributed.groups.lifetime import is_interruptible, open_communicato
 from dance.distributed.groups.settings_check import GroupGather
 from dance.distributed.groups.torch_internals import get_store, get_timeout, new_group
 
-Sites: TypeAlias = tuple[tuple[int, ...], ...]
+type Sites = tuple[tuple[int, ...], ...]
 """The global ranks of each site."""
-GroupLike: TypeAlias = "dist.ProcessGroup | DeviceMesh | Sequence[Sequence[int]] | SitesOver | None"
+type GroupLike = "dist.ProcessGroup | DeviceMesh | Sequence[Sequence[int]] | SitesOver | None"
 
 # By process group: its hierarchy for given sites, and under None for its machines.
 _HIERARCHIES: WeakKeyDictionary[dist.ProcessGroup, dict[Sites | None, Hierarchy | None]] = WeakKeyDictionary()

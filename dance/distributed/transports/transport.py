@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -17,7 +17,7 @@ from dance.distributed.engine.request import Request
 from dance.distributed.work import Pending
 
 # One of torch's own collectives, and the tensor that it changes.
-PlainCall: TypeAlias = "tuple[Callable[..., Any], torch.Tensor]"
+type PlainCall = "tuple[Callable[..., Any], torch.Tensor]"
 
 
 class Transport:

@@ -11,7 +11,6 @@ import math
 import time
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import suppress
-from typing import TypeVar
 
 from dance.distributed.members import Members, NoteStore
 from dance.errors import PeerError
@@ -20,20 +19,19 @@ _UNSIZED = "unsized"
 _POLL_S = 0.05
 _WAIT_S = 600.0
 _GRACE_S = 3.0  # for the other loaders to change in the same epoch as this one
-_T = TypeVar("_T")
 
 
-class Batches(Iterator[_T]):
+class Batches[T](Iterator[T]):
     """The batches of one epoch; its length is that of the longest loader of any site."""
 
-    def __init__(self, batches: Generator[_T, None, None], count_batches: Callable[[], int]) -> None:
+    def __init__(self, batches: Generator[T], count_batches: Callable[[], int]) -> None:
         self._batches = batches
         self._count_batches = count_batches
         self._length: int | None = None
         self._num_yielded = 0
         self._has_ended = False
 
-    def __iter__(self) -> Batches[_T]:
+    def __iter__(self) -> Batches[T]:
         """Returns this iterator, or raises ValueError if the script tries to reuse it for another epoch."""
         has_yielded_all = self._num_yielded > 0 and self._num_yielded == self._length
         if self._has_ended or has_yielded_all:
@@ -43,7 +41,7 @@ class Batches(Iterator[_T]):
             )
         return self
 
-    def __next__(self) -> _T:
+    def __next__(self) -> T:
         try:
             batch = next(self._batches)
         except StopIteration:

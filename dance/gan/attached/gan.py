@@ -12,7 +12,7 @@ from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import closing
 from copy import deepcopy
 from functools import partial
-from typing import Any, Literal, TypeVar, cast
+from typing import Any, Literal, cast
 
 import torch
 from torch import Tensor, nn
@@ -46,7 +46,6 @@ from dance.gan.scores.at_sites.summary import Dinov2Features, Summarizer
 from dance.gan.scores.at_sites.table import Scores
 
 _STATE_VERSION = 1
-_T = TypeVar("_T")
 
 
 class AttachedGan:
@@ -230,7 +229,7 @@ class AttachedGan:
             self._role.guard.note_noise(noise)
         return noise
 
-    def batches(self, loader: Iterable[_T] | None) -> Batches[_T]:
+    def batches[T](self, loader: Iterable[T] | None) -> Batches[T]:
         """Yields the batches of one epoch. All ranks loop over it equally often.
 
         The epoch lasts as long as the longest loader of any site, and shorter loaders start again. An endless
@@ -251,13 +250,13 @@ class AttachedGan:
         length = self._open_loader(loader)
         return Batches(self._run_epoch(loader, length, None), self._publish_length(loader, length))
 
-    def samples(
+    def samples[T](
         self,
-        loader: Iterable[_T] | None,
-        inputs: Callable[[_T], object],
+        loader: Iterable[T] | None,
+        inputs: Callable[[T], object],
         *,
         autocast: torch.dtype | None = None,
-    ) -> Batches[tuple[_T, Any]]:
+    ) -> Batches[tuple[T, Any]]:
         """Yields the batches of one epoch as `batches` does, each with the generator's output for it.
 
         With a pipeline, as by default, it reads the loader and calls ``inputs`` some steps ahead, and copies
@@ -286,13 +285,13 @@ class AttachedGan:
         batches = self._run_epoch(loader, length, sampler)
         return Batches(self._add_samples(batches, sampler), self._publish_length(loader, length))
 
-    def match(
+    def match[T](
         self,
-        real: _T,
+        real: T,
         *,
         max_error: float | None = None,
         rounding: Literal["stochastic", "nearest"] = "stochastic",
-    ) -> _T:
+    ) -> T:
         """Gives real images the rounding that this step's samples had on their way, which allows coarse ones.
 
         Call it in each step, after the generator, and use the result in all losses. The rounding then tells
@@ -328,7 +327,7 @@ class AttachedGan:
         if not self._loop.in_body or self._script.is_private:  # its statistics would leave without noise
             return real
         tolerance = Tolerance(float(max_error or math.inf), is_stochastic=rounding == "stochastic")
-        return cast(_T, self._match(real, tolerance))
+        return cast(T, self._match(real, tolerance))
 
     @property
     def inputs(self) -> Any:
@@ -460,9 +459,7 @@ class AttachedGan:
             raise ValueError(f"attach: call {caller} at all ranks after an epoch's loop, before gan.close()")
         self._loop.finish()
 
-    def _add_samples(
-        self, batches: Generator[_T, None, None], sampler: Sampler
-    ) -> Generator[tuple[_T, object], None, None]:
+    def _add_samples[T](self, batches: Generator[T], sampler: Sampler) -> Generator[tuple[T, object]]:
         with closing(batches):
             for batch in batches:
                 with self._turn.enter():
@@ -470,9 +467,9 @@ class AttachedGan:
                 self._turn.watch(fake)
                 yield batch, fake
 
-    def _run_epoch(
-        self, loader: Iterable[_T] | None, length: int | None, sampler: Sampler | None
-    ) -> Generator[_T, None, None]:
+    def _run_epoch[T](
+        self, loader: Iterable[T] | None, length: int | None, sampler: Sampler | None
+    ) -> Generator[T]:
         """Yields the batches of an epoch, and checks that the script uses them properly."""
         if self._is_closed:
             raise ValueError(

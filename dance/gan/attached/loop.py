@@ -9,7 +9,7 @@ epoch's end.
 from __future__ import annotations
 
 from collections.abc import Generator, Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 from dance.batch_norm import SampleNorms
 from dance.errors import PeerError, RunEndedError
@@ -19,8 +19,6 @@ from dance.gan.attached.diagnostics.habits import COUNT_STEPS, IdleEpochs
 from dance.gan.attached.diagnostics.stalls import CollectiveWatch
 from dance.gan.attached.saving.checkpoints import Checkpoints
 from dance.gan.attached.saving.script_state import ScriptState
-
-_T = TypeVar("_T")
 
 
 class Loop:
@@ -71,7 +69,7 @@ class Loop:
         """The epoch that `run` would begin."""
         return self._progress.epoch + 1 if self.in_epoch else self._progress.epoch
 
-    def run(self, loader: Iterable[_T], length: int | None, weight: float) -> Generator[_T, None, None]:
+    def run[T](self, loader: Iterable[T], length: int | None, weight: float) -> Generator[T]:
         """Yields the batches of an epoch, and saves the networks if the loader or the communication fails.
 
         ``length`` is that of the loader, if it has one. ``weight`` is this rank's share, and 0 without data.
@@ -129,9 +127,7 @@ class Loop:
             self._watch.start()
         return until_step
 
-    def _run_epoch(
-        self, reader: BatchSource[_T], length: int | None, until_step: int
-    ) -> Generator[_T, None, None]:
+    def _run_epoch[T](self, reader: BatchSource[T], length: int | None, until_step: int) -> Generator[T]:
         """Yields batches until every rank has reached ``until_step`` and has read its whole loader."""
         progress = self._progress
         epoch = progress.epoch

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Literal, TypeAlias, get_args
+from typing import Literal, get_args
 
 from dance.batch_norm.finding import refuse_scripted_norms
 from dance.codecs import Like
@@ -37,7 +37,7 @@ from dance.gan.attached.links.peer_links import Links
 from dance.policy.base import Policy
 
 # For the type checkers of users.
-MethodName: TypeAlias = Literal["auto", "ac-gan", "synchronous", "md-gan", "fl-gan", "gossip-gan"]
+type MethodName = Literal["auto", "ac-gan", "synchronous", "md-gan", "fl-gan", "gossip-gan"]
 
 _NEVER = 10**9  # steps
 _TIMING_PERIOD = 7  # messages; a prime, so that steps with and without feedback are timed
@@ -140,7 +140,7 @@ def find_spec(name: str, layout: Layout | None, pipeline: Pipeline) -> tuple[Met
     specs = {spec.name: spec for spec in METHODS}
     check_one_of("method", name, list(specs))
     if layout is not None:
-        check_one_of("layout", layout, get_args(Layout))
+        check_one_of("layout", layout, get_args(Layout.__value__))
     if pipeline not in (None, "auto") and not (type(pipeline) is int and 0 <= pipeline <= MAX_LAG):
         raise ValueError(
             f'attach: expected pipeline to be "auto" or a lag of 0 to {MAX_LAG} steps, got {pipeline!r}'

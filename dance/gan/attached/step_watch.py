@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import TypeAlias
 
 import torch
 from torch import Tensor
@@ -18,7 +17,7 @@ from dance.gan.attached.diagnostics.habits import refuse_step_outside
 from dance.gan.attached.diagnostics.report import Report
 from dance.gan.attached.loop import Loop
 
-LossFunction: TypeAlias = Callable[[int], Tensor | None]
+type LossFunction = Callable[[int], Tensor | None]
 
 
 class StepWatch:

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from typing import TypeVar
 
 from dance.distributed.groups.torch_internals import PrefixStore, Store
 from dance.distributed.members import Meeting, without_store_logging
 
 _TIMEOUT_S = 30.0
-_T = TypeVar("_T")
 
 
 class Notices:
@@ -40,7 +38,7 @@ class Notices:
     def read(self, key: str) -> bytes | None:
         return self._call(lambda store: store.get(key) if store.check([key]) else None)
 
-    def _call(self, request: Callable[[Store], _T]) -> _T | None:
+    def _call[T](self, request: Callable[[Store], T]) -> T | None:
         with self._lock, without_store_logging():
             try:
                 self._store = self._store or self._reconnect()

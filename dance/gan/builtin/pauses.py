@@ -6,7 +6,7 @@ import json
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any, Generic, SupportsFloat, TypeVar
+from typing import Any, SupportsFloat
 
 from dance.base.outbox import take_sent
 from dance.base.records import convert
@@ -22,7 +22,6 @@ _MAX_ROW_NBYTES = 1 << 16
 _PROGRESS_S = 0.25
 # The names in summary.json, by the engine's kind of tensor.
 _KINDS = {"sample": "image", "discriminator": "gossip", "swap": "model"}
-_T = TypeVar("_T")
 
 
 class Pauses:
@@ -98,7 +97,7 @@ class Pauses:
     def goes_on(self) -> bool:
         return not self.is_over and self.rounds_done < self._last_round
 
-    def loader(self, draw: Callable[[int], _T]) -> Iterable[_T]:
+    def loader[T](self, draw: Callable[[int], T]) -> Iterable[T]:
         """Returns the batches up to the next pause. ``draw`` takes the number of a round."""
         return _Loader(draw, lambda: self.rounds_done, self._find_end, self._should_pause)
 
@@ -178,17 +177,17 @@ class Pauses:
 
 
 @dataclass
-class _Loader(Generic[_T]):
+class _Loader[T]:
     """Has no length, so that a stop can end the epoch. It continues if another site's loader is longer."""
 
-    draw: Callable[[int], _T]
+    draw: Callable[[int], T]
     get_rounds_done: Callable[[], int]
     find_end: Callable[[], int]
     should_pause: Callable[[int], bool]
     next_round: int = 0
     end_round: int | None = None
 
-    def __iter__(self) -> Iterator[_T]:
+    def __iter__(self) -> Iterator[T]:
         self.end_round = self.end_round or self.find_end()
         while True:
             self.next_round = max(self.next_round, self.get_rounds_done()) + 1

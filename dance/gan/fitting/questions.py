@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -16,8 +15,6 @@ from dance.gan.styled.runs import RunInfo
 MAX_ANNOTATED_SAMPLES = 1000  # for each site
 _BASE_NBYTES = 32 << 20  # holds the networks, a block of samples, and the scores of a long run
 _CLASS_NBYTES = 32 << 10  # holds a class's thumbnails, or its weights
-
-_Question = TypeVar("_Question")
 
 
 class QuestionError(Exception):
@@ -40,10 +37,10 @@ class Respondent:
         masks_nbytes = len(info.sites) * MAX_ANNOTATED_SAMPLES * info.image_size**2
         self._max_nbytes = _BASE_NBYTES + _CLASS_NBYTES * len(info.class_names) + masks_nbytes
 
-    def answer(self, kind: str, function: Callable[[_Question], object] | None) -> None:
+    def answer[Question](self, kind: str, function: Callable[[Question], object] | None) -> None:
         """``kind`` is one of `disclosures.KINDS`. ``function`` may raise QuestionError."""
 
-        def reply(question: _Question) -> object:
+        def reply(question: Question) -> object:
             try:
                 return function(question) if function else None
             except QuestionError as error:

@@ -12,7 +12,7 @@ import tempfile
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from dance.base.files import explain_write_errors, write_atomic
 from dance.base.records import convert
@@ -38,8 +38,6 @@ _ARCHIVE_MAGICS = (b"PK\x03\x04", b"\x1f\x8b", b"7z\xbc\xaf", b"Rar!")  # zip, g
 _NOUNS = {kind: kind for kind in KINDS} | {"private": "private generator", "gaussians": "file of Gaussians"}
 _COMMANDS = {kind: kind for kind in KINDS} | {"generator": "train"}
 
-_T = TypeVar("_T")
-
 
 @dataclass(frozen=True, kw_only=True)
 class File:
@@ -61,7 +59,7 @@ class File:
         """The name of this kind of file in error messages."""
         return _NOUNS[self.kind]
 
-    def parse(self, record_type: type[_T]) -> _T:
+    def parse[T](self, record_type: type[T]) -> T:
         """Returns the fields of the metadata that a record has. Raises DanceError for an invalid one."""
         try:
             return convert(self.metadata, record_type)

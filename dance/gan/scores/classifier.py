@@ -148,7 +148,7 @@ def cached_network(
     if not folder:
         folder = cache_dir() / "classifiers"
     accuracy = _load_or_train(network, data, seed, folder, on_training)
-    network.to(memory_format=torch.channels_last)  # type: ignore[call-overload]  # torch's stub forgets it
+    network.to(memory_format=torch.channels_last)  # torch's stub forgets it
     return network, accuracy
 
 

@@ -130,7 +130,7 @@ def _train_and_test(
     with reproducible(0):
         rng = torch.Generator().manual_seed(0)
         network = FeatureNetwork((channels, height, width), classes)
-        network.to(memory_format=torch.channels_last)  # type: ignore[call-overload]  # as in `cached_network`
+        network.to(memory_format=torch.channels_last)  # as in `cached_network`
         images = images.contiguous(memory_format=torch.channels_last)
         batches = [torch.randint(len(images), (_BATCH_SIZE,), generator=rng) for _ in range(_STEPS)]
         losses = (F.cross_entropy(network(images[indices]), labels[indices]) for indices in batches)

@@ -127,7 +127,7 @@ def normalize(maps: Tensor, gain: Tensor, offset: Tensor, norm: nn.GroupNorm) ->
     count, width, side, _ = maps.shape
     maps = _arrange_maps(maps, count, width, side)
     gain, offset = _arrange(gain, count, width), _arrange(offset, count, width)
-    result: Tensor = _Norm.apply(maps, gain, offset, norm.num_groups, norm.eps)  # type: ignore[no-untyped-call]
+    result: Tensor = _Norm.apply(maps, gain, offset, norm.num_groups, norm.eps)
     return result
 
 

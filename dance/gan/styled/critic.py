@@ -102,7 +102,7 @@ class Critic:
     def _train(
         self, maps: Sequence[Tensor], norms: Sequence[Tensor], sites: Tensor, labels: Tensor | None
     ) -> None:
-        weights = _Normalize.apply(norms, self._lefts, self._rights, *self._weights)  # type: ignore[no-untyped-call]
+        weights = _Normalize.apply(norms, self._lefts, self._rights, *self._weights)
         last = self._discriminator.compose_last_layers(sites, labels)
         loss = self._heads.compute_loss(maps, HeadWeights(weights, self._biases, last.repeat(1, 2, 1)))
         if self._teacher is not None and labels is not None:

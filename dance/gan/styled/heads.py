@@ -81,7 +81,7 @@ class CoreHeads(Heads):
 
 
 def _attach_grads(loss: float, grads: Sequence[Tensor], inputs: Sequence[Tensor]) -> Tensor:
-    result: Tensor = _KnownLoss.apply(loss, grads, *inputs)  # type: ignore[no-untyped-call]
+    result: Tensor = _KnownLoss.apply(loss, grads, *inputs)
     return result
 
 

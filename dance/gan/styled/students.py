@@ -185,7 +185,7 @@ def step_student(student: Student, examples: Examples, steps: int, symmetry: Sym
 @torch.enable_grad()
 def step_on_batches(student: Student, batches: Iterable[Batch], steps: int) -> Iterator[None]:
     """Yields after each step."""
-    student.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
+    student.to(memory_format=torch.channels_last)
     device = next(student.parameters()).device
     optimizer = Muon(student.parameters(), _RATE, _BETAS)  # in so few steps, Adam learns much less
     for step, batch in enumerate(islice(batches, steps)):

@@ -104,7 +104,7 @@ class Trunk:
     def __call__(self, real: Tensor, fake: Tensor) -> tuple[list[Tensor], list[Tensor]]:
         """Returns the maps of both batches, and those of ``fake``, which alone are differentiable."""
         _native.sync_threads_with_torch()
-        outputs = _Pass.apply(self, real, fake)  # type: ignore[no-untyped-call]
+        outputs = _Pass.apply(self, real, fake)
         return list(outputs[::2]), list(outputs[1::2])
 
 

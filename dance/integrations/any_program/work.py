@@ -130,7 +130,7 @@ class _Carrier(dist.ProcessGroup):
     """A dummy group whose barrier returns ``work``; torch wraps what a Python group returns in a holder."""
 
     def __init__(self, work: dist.Work) -> None:
-        super().__init__(0, 1)  # type: ignore[call-arg]
+        super().__init__(0, 1)
         self._work = work
 
     def barrier(self, *args: object, **kwargs: object) -> dist.Work:

@@ -10,11 +10,11 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from fractions import Fraction
 from itertools import chain
-from typing import TypeAlias, TypedDict
+from typing import TypedDict
 
 from dance.synchronous.migration import convert_division
 
-Queue: TypeAlias = list[range]
+type Queue = list[range]
 
 
 class DivisionState(TypedDict):

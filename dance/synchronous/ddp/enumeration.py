@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import TypeVar
 
 import torch
 
 from dance.synchronous.ddp.own_reader import OwnReader
 from dance.synchronous.ddp.worker import Worker
 
-_Batch = TypeVar("_Batch")
 
-
-def enumerate_epoch(worker: Worker, loader: Iterable[_Batch], start: int) -> Iterator[tuple[int, _Batch]]:
+def enumerate_epoch[Batch](
+    worker: Worker, loader: Iterable[Batch], start: int
+) -> Iterator[tuple[int, Batch]]:
     """Yields the rest of the present epoch, with indices from ``start``.
 
     Nodes meet only once the next batch is known to exist. So a new node never gets an empty epoch, after
@@ -43,7 +42,7 @@ def enumerate_epoch(worker: Worker, loader: Iterable[_Batch], start: int) -> Ite
     division.go_to_epoch(epoch + 1)
 
 
-def _fetch_next(worker: Worker, reader: OwnReader[_Batch]) -> bool:
+def _fetch_next[Batch](worker: Worker, reader: OwnReader[Batch]) -> bool:
     """Reads the first batch of the next step, and returns whether there is one."""
     division = worker.division
     has_batch = reader.seek(division.index)

@@ -5,30 +5,27 @@ from __future__ import annotations
 import zlib
 from collections.abc import Iterable, Iterator
 from itertools import islice
-from typing import Generic, TypeVar
 
 from torch.utils.data import DataLoader
 
 from dance.synchronous.ddp.reader import Reading
 from dance.synchronous.loading import is_stream, load_later_batches
 
-_Batch = TypeVar("_Batch")
 
-
-class OwnReader(Generic[_Batch]):
+class OwnReader[Batch]:
     """One epoch of any iterable. It never reads ahead.
 
     Attributes:
         index: That of ``batch``; -1 before the first.
     """
 
-    batch: _Batch
+    batch: Batch
 
-    def __init__(self, loader: Iterable[_Batch], epoch: int) -> None:
+    def __init__(self, loader: Iterable[Batch], epoch: int) -> None:
         self.index = -1
         self._loader = loader
         self._epoch = epoch
-        self._batches: Iterator[_Batch] | None = None
+        self._batches: Iterator[Batch] | None = None
 
     @property
     def reading(self) -> Reading:
@@ -55,7 +52,7 @@ class OwnReader(Generic[_Batch]):
         self.index = index
         return True
 
-    def _skip_to(self, index: int) -> Iterator[_Batch]:
+    def _skip_to(self, index: int) -> Iterator[Batch]:
         loader = self._loader
         if type(loader) is DataLoader and not is_stream(loader):
             return load_later_batches(loader, index)

@@ -11,7 +11,7 @@ import traceback
 from collections.abc import Generator, Iterable, Iterator, Mapping, MutableMapping, Sequence, Sized
 from contextlib import AbstractContextManager, closing
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
@@ -36,8 +36,6 @@ from dance.synchronous.training_state import Stateful
 
 _LOG = logging.getLogger("dance")
 _VERSION = 1
-_Batch = TypeVar("_Batch")
-_Metric = TypeVar("_Metric", float, Tensor)
 
 
 def make_worker(
@@ -238,7 +236,7 @@ class ElasticRun:
         division.ending_stage = None
         return division.epoch >= stop
 
-    def enumerate(self, loader: Iterable[_Batch], start: int = 0) -> SizedIterable[tuple[int, _Batch]]:
+    def enumerate[Batch](self, loader: Iterable[Batch], start: int = 0) -> SizedIterable[tuple[int, Batch]]:
         """Like ``enumerate``, for the training data of this rank. Loop over it once in each pass of `epochs`.
 
         The batches of an absent machine are left out, so an epoch always has the same steps. A machine that
@@ -271,7 +269,7 @@ class ElasticRun:
         """
         return SizedIterable(partial(self._enumerate, loader, start), partial(len, cast(Sized, loader)))
 
-    def _enumerate(self, loader: Iterable[_Batch], start: int) -> Iterator[tuple[int, _Batch]]:
+    def _enumerate[Batch](self, loader: Iterable[Batch], start: int) -> Iterator[tuple[int, Batch]]:
         worker = self.worker
         worker.end_accumulation()
         if worker.is_in_step or self._epoch not in (None, worker.division.epoch):
@@ -319,7 +317,7 @@ class ElasticRun:
     def _count_batches(self, loader: Iterable[Any]) -> int:
         return count_batches(loader, dist.get_world_size() if dist.is_initialized() else len(self.nodes))
 
-    def _read_loader(self, loader: Iterable[Any]) -> Generator[Any, None, None]:
+    def _read_loader(self, loader: Iterable[Any]) -> Generator[Any]:
         worker = self.worker
         epoch = self._epoch
         if epoch != worker.division.epoch:
@@ -418,7 +416,7 @@ class ElasticRun:
             traceback.clear_frames(error.__traceback__)
         self.worker.skip_batch(model)
 
-    def mean(self, value: _Metric, weight: float = 1.0) -> _Metric:
+    def mean[Metric: (float, Tensor)](self, value: Metric, weight: float = 1.0) -> Metric:
         """Returns the mean of a number or a small tensor over the ranks that are present.
 
         Args:

@@ -3,36 +3,34 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator
-from typing import Any, Generic, TypeVar
-
-_Item = TypeVar("_Item")
+from typing import Any
 
 
-class SizedIterable(Generic[_Item]):
+class SizedIterable[Item]:
     """Calls ``iterate`` for each loop over it, and ``count`` for its length."""
 
-    def __init__(self, iterate: Callable[[], Iterator[_Item]], count: Callable[[], int]) -> None:
+    def __init__(self, iterate: Callable[[], Iterator[Item]], count: Callable[[], int]) -> None:
         self._iterate = iterate
         self._count = count
 
-    def __iter__(self) -> Iterator[_Item]:
+    def __iter__(self) -> Iterator[Item]:
         return self._iterate()
 
     def __len__(self) -> int:
         return self._count()
 
 
-class SizedGenerator(Generator[_Item, None, None]):
+class SizedGenerator[Item](Generator[Item]):
     """Acts as ``generator``, and calls ``count`` for its length."""
 
-    def __init__(self, generator: Generator[_Item, None, None], count: Callable[[], int]) -> None:
+    def __init__(self, generator: Generator[Item], count: Callable[[], int]) -> None:
         self._generator = generator
         self._count = count
 
-    def send(self, value: None, /) -> _Item:
+    def send(self, value: None, /) -> Item:
         return self._generator.send(value)
 
-    def throw(self, *error: Any) -> _Item:
+    def throw(self, *error: Any) -> Item:
         return self._generator.throw(*error)
 
     def __len__(self) -> int:

@@ -8,7 +8,7 @@ import math
 import sys
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Any, TypeAlias, TypedDict, cast
+from typing import Any, TypedDict, cast
 
 import torch
 import torch.distributed as dist
@@ -40,7 +40,7 @@ _ADVICE = (
     ". Decide by values from run.mean or dist.all_reduce, call these at all ranks, and leave out a batch "
     "with run.skip_batch(). Under run.enumerate all ranks need equally many batches"
 )
-Reader: TypeAlias = QueueReader | OwnReader[Any]
+type Reader = QueueReader | OwnReader[Any]
 
 
 class WorkerState(TypedDict):

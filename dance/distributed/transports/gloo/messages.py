@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import lru_cache
-from typing import Generic, NamedTuple, TypedDict, TypeVar
+from typing import NamedTuple, TypedDict
 
 import torch
 
@@ -219,10 +219,7 @@ class OpeningBuffer:
         return self._inboxes[layout]
 
 
-MessageT = TypeVar("MessageT", bound=Message)
-
-
-class Arena(Generic[MessageT]):
+class Arena[MessageT: Message]:
     """Memory for messages, which every call reuses. It keeps at most `WINDOW_NBYTES`.
 
     Allocating fresh memory takes longer than any codec, and making the views and packets of a message longer

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec import structs
 
@@ -42,8 +42,6 @@ from dance.gan.attached.diagnostics.data_guard import DataGuard
 from dance.gan.attached.diagnostics.habits import tell_seed
 from dance.gan.attached.links.peer_links import Links
 from dance.gan.noise.sectors import Sectors
-
-_T = TypeVar("_T")
 
 
 class DNode(Role):
@@ -108,7 +106,7 @@ class DNode(Role):
         is_only_site = len(self._nodes) == 2 and not self._main_has_data
         return is_only_site and self.is_direct and self._links.codecs.is_exact
 
-    def run_with_retries(self, work: Callable[[], _T]) -> _T:
+    def run_with_retries[T](self, work: Callable[[], T]) -> T:
         """Returns the result of ``work``, which is repeated in a new group if the ranks change meanwhile."""
         return self._cluster.run(work)
 
@@ -420,7 +418,7 @@ class DNode(Role):
             self.progress.step = step
             self.was_absent = True
 
-    def wrap_reader(self, reader: BatchSource[_T], until_step: int) -> BatchSource[_T]:
+    def wrap_reader[T](self, reader: BatchSource[T], until_step: int) -> BatchSource[T]:
         self._orders = Orders(reader, self._writer, self.progress, until_step)
         return self._orders
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from msgspec import structs
 
@@ -28,8 +28,6 @@ from dance.gan.attached.cluster.groups import RunStatus
 from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.links.peer_links import Links
 from dance.gan.common import trees
-
-_T = TypeVar("_T")
 
 
 class _LocalUplink(Uplink):
@@ -106,7 +104,7 @@ class MainSite(DNode):
     def generator_step(self) -> int:
         return self._g_node.progress.step
 
-    def run_with_retries(self, work: Callable[[], _T]) -> _T:
+    def run_with_retries[T](self, work: Callable[[], T]) -> T:
         with self._g_node.mailboxes.standby.pause():
             return super().run_with_retries(work)
 
@@ -178,6 +176,6 @@ def _copy_samples(reply: protocol.Reply) -> protocol.Reply:
     return reply
 
 
-def _copy(tree: _T) -> _T:
+def _copy[T](tree: T) -> T:
     """Returns ``tree`` as if it had been sent over a link."""
-    return cast(_T, trees.map_tensors(lambda tensor: tensor.detach().clone(), tree))
+    return cast(T, trees.map_tensors(lambda tensor: tensor.detach().clone(), tree))

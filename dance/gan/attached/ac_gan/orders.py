@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Generic, TypeVar, cast
+from typing import cast
 
 import torch
 from torch import Tensor
@@ -20,19 +20,17 @@ from dance.gan.common import trees
 from dance.gan.common.trees import split_arguments
 from dance.gan.noise.labels import needs_more_labels
 
-_T = TypeVar("_T")
-
 
 @dataclass(frozen=True)
-class Kept(Generic[_T]):
-    value: _T
+class Kept[T]:
+    value: T
     copies: dict[Tensor, Tensor]
 
-    def substitute(self) -> _T:
+    def substitute(self) -> T:
         """Returns the value with the copies in place of their originals."""
         if not self.copies:
             return self.value
-        return cast(_T, trees.map_tensors(lambda tensor: self.copies.get(tensor, tensor), self.value))
+        return cast(T, trees.map_tensors(lambda tensor: self.copies.get(tensor, tensor), self.value))
 
 
 class Keeper:
@@ -56,7 +54,7 @@ class Keeper:
         self._reused_places.clear()
         self._depth = 0
 
-    def keep(self, value: _T, depth: int) -> Kept[_T]:
+    def keep[T](self, value: T, depth: int) -> Kept[T]:
         """``depth`` is the number of values that may be read before this one is used."""
         tensors = []
         with suppress(ValueError):
@@ -76,7 +74,7 @@ class Keeper:
         endangered = [x for place, x in enumerate(tensors) if place in self._reused_places or not is_proven]
         return Kept(value, {tensor: tensor.clone() for tensor in endangered})
 
-    def recall(self, kept: Kept[_T]) -> _T:
+    def recall[T](self, kept: Kept[T]) -> T:
         """Returns the script's own object, unless that has changed."""
         if all(_is_unchanged(tensor, copy) for tensor, copy in kept.copies.items()):
             return kept.value
@@ -97,8 +95,8 @@ def _is_unchanged(tensor: Tensor, copy: Tensor) -> bool:
 
 
 @dataclass(frozen=True)
-class Order(Generic[_T]):
-    batch: Kept[_T]
+class Order[T]:
+    batch: Kept[T]
     inputs: Kept[object]  # as the script's function has returned them
     call: Call
 
@@ -120,7 +118,7 @@ class OrderWriter:
         self.batches.restart()
         self.inputs.restart()
 
-    def write(self, batch: _T, lag: int) -> Order[_T]:
+    def write[T](self, batch: T, lag: int) -> Order[T]:
         sampler = self.sampler
         assert sampler is not None
         self._role.note_batch_size(batch)
@@ -137,14 +135,14 @@ class OrderWriter:
             self.labels.count(trees.list_tensors(call.inputs))
 
 
-class Orders(Generic[_T]):
+class Orders[T]:
     """The orders of one epoch, by step. It is the `BatchSource` of the loop.
 
     Without a sampler it orders nothing, and only finds the loader's end one step ahead.
     """
 
     def __init__(
-        self, reader: BatchSource[_T], writer: OrderWriter, progress: Progress, until_step: int
+        self, reader: BatchSource[T], writer: OrderWriter, progress: Progress, until_step: int
     ) -> None:
         self.end_step: int | None = None
         """From which this site needs no more batches, once that is known."""
@@ -157,7 +155,7 @@ class Orders(Generic[_T]):
         self._writer = writer
         self._progress = progress
         self._until_step = until_step
-        self._orders: dict[int, Order[_T] | None] = {}
+        self._orders: dict[int, Order[T] | None] = {}
 
     def make_calls(self, steps: range, lag: int) -> dict[int, Call]:
         """Returns the calls of those ``steps`` in which this site trains. A repeated step keeps its batch."""
@@ -172,7 +170,7 @@ class Orders(Generic[_T]):
                 calls[step] = order.call
         return calls
 
-    def _read_order(self, step: int, lag: int) -> Order[_T] | None:
+    def _read_order(self, step: int, lag: int) -> Order[T] | None:
         if self.end_step is None and self._reader.check_done(is_at_planned_end=step >= self._until_step):
             self.end_step = step
             self._loader_end_step = step
@@ -204,15 +202,15 @@ class Orders(Generic[_T]):
         """Forgets the orders that the G-Node will not serve, since this site was late."""
         self._orders.clear()
 
-    def get_current(self) -> Order[_T] | None:
+    def get_current(self) -> Order[T] | None:
         return self._orders.get(self._progress.step)
 
     def check_done(self, *, is_at_planned_end: bool) -> bool:
         """Returns False, since the G-Node has learned of the loader's end some steps earlier."""
         return False
 
-    def read(self) -> _T | Marker:
-        batch: _T | Marker = Marker.NO_BATCH
+    def read(self) -> T | Marker:
+        batch: T | Marker = Marker.NO_BATCH
         if self._is_direct:
             batch = self._reader.read()
         elif order := self.get_current():

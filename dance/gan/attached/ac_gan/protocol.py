@@ -19,7 +19,6 @@ import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from itertools import chain
-from typing import TypeAlias, TypeVar
 
 from torch import Tensor
 
@@ -33,12 +32,11 @@ from dance.gan.attached.links.wire import Tagged
 from dance.gan.common.trees import DTYPES, list_tensors
 from dance.gan.noise.labels import LabelCounts
 
-_T = TypeVar("_T")
 CHANGES = ("mul_", "div_", "clamp_")  # the methods that the G-Node applies to gradients on request
-Inputs: TypeAlias = tuple[list[object], dict[str, object]]  # positional and keyword arguments
+type Inputs = tuple[list[object], dict[str, object]]  # positional and keyword arguments
 # These are plain tuples because that is how they travel.
-OutputId: TypeAlias = tuple[int, int]  # the number of a call, and the index of a tensor in its output
-GradOperation: TypeAlias = tuple[int, str, list[float | None]]  # a parameter's index, a method, its arguments
+type OutputId = tuple[int, int]  # the number of a call, and the index of a tensor in its output
+type GradOperation = tuple[int, str, list[float | None]]  # a parameter's index, a method, its arguments
 
 
 class Call(Tagged):
@@ -101,9 +99,9 @@ class Meeting(Tagged):
     is_idle: bool  # a site without a batch only follows the others, and asks until the answer is no
 
 
-Update: TypeAlias = Gradients | Leftover | Change | Step  # which a site need not wait for
-Query: TypeAlias = Call | Norms | Finite | Meeting
-Request: TypeAlias = Update | Query
+Update = Gradients | Leftover | Change | Step  # which a site need not wait for
+Query = Call | Norms | Finite | Meeting
+Request = Update | Query
 
 
 @dataclass(frozen=True)
@@ -115,7 +113,7 @@ class CallResult:
     random_state: dict[str, object] | None
 
 
-Result: TypeAlias = CallResult | list[float] | bool | None  # of a query
+Result = CallResult | list[float] | bool | None  # of a query
 
 
 @dataclass(frozen=True)
@@ -126,7 +124,7 @@ class GeneratorSize:
     parameters: int
 
 
-def narrow(messages: Mapping[int, object], wanted_type: type[_T]) -> dict[int, _T]:
+def narrow[T](messages: Mapping[int, object], wanted_type: type[T]) -> dict[int, T]:
     """Returns the messages or requests of ``wanted_type``, by site."""
     return {site: message for site, message in messages.items() if isinstance(message, wanted_type)}
 
@@ -287,8 +285,8 @@ class Farewell(Tagged):
     """Says that the run is over."""
 
 
-SiteMessage: TypeAlias = Hello | StepReport | Question | Close
-Reply: TypeAlias = EpochStart | Delivery | Answer | Summary | EpochEnd | Excuse | Overtaken | Farewell
+SiteMessage = Hello | StepReport | Question | Close
+Reply = EpochStart | Delivery | Answer | Summary | EpochEnd | Excuse | Overtaken | Farewell
 
 
 def list_requests(message: object) -> list[Request]:
@@ -321,7 +319,7 @@ def check_message(message: SiteMessage, size: GeneratorSize) -> None:
         raise ValueError("a question goes on after its query")
 
 
-def expect(message_type: type[_T], message: object, sender: int) -> _T:
+def expect[T](message_type: type[T], message: object, sender: int) -> T:
     """Returns ``message``. Raises PeerError unless it is of ``message_type``."""
     if not isinstance(message, message_type):
         raise PeerError(f"node {sender} sent an invalid message: {type(message).__name__} is out of turn")

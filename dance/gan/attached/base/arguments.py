@@ -7,7 +7,7 @@ import re
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import TypedDict, TypeVar, cast, get_args
+from typing import TypedDict, cast, get_args
 
 from torch import Tensor, nn
 from torch.jit._script import RecursiveScriptModule
@@ -22,7 +22,6 @@ from dance.gan.attached.base.rules import DEFAULT_GOSSIP_EVERY, BatchNormSetting
 from dance.gan.attached.base.sector_marks import SectorKind
 
 _ARGUMENT_ORDER = "the order is attach(generator, discriminator, g_optimizer, d_optimizer)"
-_T = TypeVar("_T")
 
 
 def describe_settings(options: Options, models: ModelSet) -> dict[str, object]:
@@ -103,9 +102,9 @@ def _check_models(name: str, models: ModelSet) -> None:
         )
 
 
-def _to_list(value: _T | Sequence[_T]) -> list[_T]:
+def _to_list[T](value: T | Sequence[T]) -> list[T]:
     """Returns the items of a list or a tuple, and any other value as a list of one."""
-    return list(value) if isinstance(value, (list, tuple)) else [cast(_T, value)]
+    return list(value) if isinstance(value, (list, tuple)) else [cast(T, value)]
 
 
 def unwrap_optimizer(optimizer: Optimizer) -> Optimizer:
@@ -153,7 +152,7 @@ def parse_rules(without: Rule | Collection[Rule]) -> frozenset[Rule]:
     """Returns the rules that the argument ``without`` names. Raises ValueError for an unknown one."""
     rules = list(without) if isinstance(without, Collection) and not isinstance(without, str) else [without]
     for rule in rules:
-        check_one_of("each rule in `without`", rule, get_args(Rule))
+        check_one_of("each rule in `without`", rule, get_args(Rule.__value__))
     return frozenset(rules)
 
 
@@ -198,7 +197,7 @@ def check_options(options: Options, weight: float | str) -> None:
     """Raises ValueError if an argument of `attach` has an invalid value."""
     with add_error_context("attach: "):
         convert(vars(options), _Arguments)
-    check_one_of("batch_norm", options.batch_norm, get_args(BatchNormSetting))
+    check_one_of("batch_norm", options.batch_norm, get_args(BatchNormSetting.__value__))
     if weight != "data" and (isinstance(weight, str) or not 0 < weight < math.inf):
         raise ValueError(f'attach: expected a weight above 0 or "data", got {weight!r}')
     if options.await_hub and not options.has_checkpoints:

@@ -11,14 +11,13 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cache
-from typing import TypeAlias
 
 from dance.codecs import Codec, Like, Lossless, Rice, Uncompressed
 from dance.codecs import codec as to_codec
 from dance.policy.base import Policy
 from dance.policy.normal import size_share
 
-Setting: TypeAlias = "Like | Policy | Mapping[str, Like | Policy]"
+type Setting = "Like | Policy | Mapping[str, Like | Policy]"
 
 
 class Limits:

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Sequence, Sized
 from enum import Enum, auto
 from itertools import islice
 from operator import length_hint
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -19,8 +19,6 @@ from torch.utils.data import DistributedSampler, RandomSampler, WeightedRandomSa
 from dance.gan.common.trees import find_tensors
 
 _MAX_SURPLUS = 32  # a loader that exceeds its length by so many batches may be endless
-_T = TypeVar("_T")
-_T_co = TypeVar("_T_co", covariant=True)
 
 
 class Marker(Enum):
@@ -70,24 +68,24 @@ class BatchCounts:
             )
 
 
-class BatchSource(Protocol[_T_co]):
+class BatchSource[T](Protocol):
     """Where the loop over batches takes them from; `EpochReader` explains the methods."""
 
     def check_done(self, *, is_at_planned_end: bool) -> bool: ...
 
-    def read(self) -> _T_co | Marker: ...
+    def read(self) -> T | Marker: ...
 
 
-class EpochReader(Generic[_T]):
+class EpochReader[T]:
     """Reads ``loader`` again and again. In the first pass it reads ahead, to find the end in time."""
 
-    def __init__(self, loader: Iterable[_T], length: int | None, counts: BatchCounts, key: str) -> None:
+    def __init__(self, loader: Iterable[T], length: int | None, counts: BatchCounts, key: str) -> None:
         self._loader = loader
-        self._iterator: Iterator[_T] | None = None  # of the current pass
+        self._iterator: Iterator[T] | None = None  # of the current pass
         self._planned_length = length
         self._counts = counts
         self._key = key
-        self._next_batches: deque[_T] = deque()
+        self._next_batches: deque[T] = deque()
         self._is_first_pass = True
         self._num_read = 0  # in the first pass
 
@@ -103,7 +101,7 @@ class EpochReader(Generic[_T]):
         has_ended_early = not self._is_first_pass and self._num_read < length
         return is_at_planned_end or has_ended_early
 
-    def read(self) -> _T | Marker:
+    def read(self) -> T | Marker:
         """Returns the next batch, starting a new pass if needed; `NO_BATCH` if that is empty."""
         if self._is_first_pass and not self._next_batches:
             self._fetch()
@@ -148,7 +146,7 @@ class EpochReader(Generic[_T]):
             )
         return 0 < surplus < _MAX_SURPLUS
 
-    def _take_batch(self) -> _T | Marker:
+    def _take_batch(self) -> T | Marker:
         """Returns the next batch of the loader, or `NO_BATCH` once after each pass."""
         if self._iterator is None:
             self._iterator = iter(self._loader)
@@ -159,15 +157,15 @@ class EpochReader(Generic[_T]):
             return Marker.NO_BATCH
 
 
-class ContinuedLoader(Generic[_T]):
+class ContinuedLoader[T]:
     """Yields whole passes over a loader, each from the batch at which the last one was left."""
 
     def __init__(self) -> None:
-        self._loader: Iterable[_T] = ()
-        self._batches: Iterator[_T] = iter(())
+        self._loader: Iterable[T] = ()
+        self._batches: Iterator[T] = iter(())
         self._position = 0
 
-    def set_loader(self, loader: Iterable[_T], length: int | None) -> None:
+    def set_loader(self, loader: Iterable[T], length: int | None) -> None:
         """Takes the loader of an epoch. One that the script has built anew is read up to the position.
 
         Without a ``length`` a new loader is read from its start, as it may be the next slice of a stream.
@@ -180,7 +178,7 @@ class ContinuedLoader(Generic[_T]):
             self._batches = islice(loader, self._position, None)
         self._loader = loader
 
-    def __iter__(self) -> Iterator[_T]:
+    def __iter__(self) -> Iterator[T]:
         first_position = self._position
         if first_position == 0:
             self._batches = iter(self._loader)
@@ -190,7 +188,7 @@ class ContinuedLoader(Generic[_T]):
             self._batches = iter(self._loader)
             yield from self._read(first_position)
 
-    def _read(self, max_batches: int | None) -> Iterator[_T]:
+    def _read(self, max_batches: int | None) -> Iterator[T]:
         for batch in islice(self._batches, max_batches):
             self._position += 1
             yield batch

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -17,10 +17,8 @@ from dance.gan.attached.base.sector_marks import drop_mark
 from dance.gan.attached.base.wrappers import drop_wrapper, load_wrapper, save_wrapper
 from dance.state.optimizer_states import load_state, save_state
 
-State: TypeAlias = dict[str, Any]
+type State = dict[str, Any]
 """The result of a ``state_dict``. Its keys are stored, so `saving.migration` must follow any change."""
-
-_T = TypeVar("_T")
 
 
 @dataclass(frozen=True)
@@ -137,7 +135,7 @@ def list_head_norms(discriminators: ModelSet) -> list[nn.BatchNorm1d]:
     return list(dict.fromkeys(norms))
 
 
-def _drop_repeats(values: list[_T]) -> list[_T]:
+def _drop_repeats[T](values: list[T]) -> list[T]:
     """Returns the first occurrence of every object. It compares identities, since tensors overload ``==``."""
     values_by_id = {id(value): value for value in values}
     return list(values_by_id.values())

@@ -12,7 +12,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from itertools import chain
 from operator import is_
-from typing import NoReturn, TypeAlias
+from typing import NoReturn
 
 import torch
 from torch import Tensor, nn
@@ -22,7 +22,7 @@ from dance.gan.attached.base.role import USE_DATA_PARALLEL
 from dance.gan.common import trees
 from dance.gan.common.trees import DTYPES, PLAIN_TYPES
 
-Hyperparameters: TypeAlias = list[dict[str, object]]  # an optimizer's `param_groups` without the parameters
+type Hyperparameters = list[dict[str, object]]  # an optimizer's `param_groups` without the parameters
 BASE_ATTRIBUTES = frozenset(vars(nn.Module()))
 
 

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import random
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 import torch
 
 # The keys are "python", "numpy", "cpu" and the type of the accelerator, if any. That last key is not known in
 # advance, which a TypedDict cannot express.
-RandomState: TypeAlias = dict[str, Any]
+type RandomState = dict[str, Any]
 
 
 def get_random_state(device: torch.device) -> RandomState:

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from typing import Any, NamedTuple, Protocol, TypeVar, runtime_checkable
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 from torch import Tensor
 from torch.optim import Optimizer
@@ -23,7 +23,6 @@ from dance.gan.noise.sectors import Sectors
 
 LOG = logging.getLogger("dance.gan")
 MAIN_RANK = 0
-_T = TypeVar("_T")
 # Two remedies that many error messages end with.
 USE_DATA_PARALLEL = (
     'pass method="synchronous" or layout="data-parallel" to attach, which keep a whole GAN at every site'
@@ -189,7 +188,7 @@ class Role:
     def use_sampler(self, sampler: Sampler | None) -> None:
         """Learns how the next epoch gets its samples; with None the script calls its generator itself."""
 
-    def wrap_reader(self, reader: BatchSource[_T], until_step: int) -> BatchSource[_T]:
+    def wrap_reader[T](self, reader: BatchSource[T], until_step: int) -> BatchSource[T]:
         """Returns the source of this epoch's batches. A role that reads ahead puts its own in between."""
         return reader
 

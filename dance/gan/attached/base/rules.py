@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, field, replace
 from functools import cached_property
-from typing import Literal, TypeAlias, cast
+from typing import Literal, cast
 
 from dance.codecs import Like
 from dance.gan.attached.base.codecs import Codecs
@@ -19,15 +19,13 @@ from dance.gan.attached.base.graphs import Graphs
 from dance.gan.attached.base.sector_marks import SectorKind
 from dance.gan.noise.sectors import Sectors
 
-Layout: TypeAlias = Literal["model-parallel", "data-parallel"]
-Pipeline: TypeAlias = int | Literal["auto"] | None
+type Layout = Literal["model-parallel", "data-parallel"]
+type Pipeline = int | Literal["auto"] | None
 # "all-sites" is the argument "all-nodes", spelled as checkpoints store it.
-BatchNormSetting: TypeAlias = Literal["auto", "all-sites", "exact", "local"]
-BatchNormRule: TypeAlias = Literal["all-sites", "exact", "local", "none"]
-SharingKind: TypeAlias = Literal["gossip", "mean", "swap", "none", "local-sgd", "gradients"]
-Rule: TypeAlias = Literal[
-    "moments", "blending", "label_groups", "drift", "scaled_rates", "untrained", "probe"
-]
+type BatchNormSetting = Literal["auto", "all-sites", "exact", "local"]
+type BatchNormRule = Literal["all-sites", "exact", "local", "none"]
+type SharingKind = Literal["gossip", "mean", "swap", "none", "local-sgd", "gradients"]
+type Rule = Literal["moments", "blending", "label_groups", "drift", "scaled_rates", "untrained", "probe"]
 
 AVERAGE_EVERY = 10  # steps between two rounds of local SGD, by default
 DEFAULT_GOSSIP_EVERY = 20  # steps in which a pipeline gossips each weight once

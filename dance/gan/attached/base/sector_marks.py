@@ -8,14 +8,14 @@ Versions 0.5 and 0.6 wrote none, and differ in their sectors, so for their optim
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, Literal, TypeAlias, cast
+from typing import Any, Literal, cast
 from weakref import WeakKeyDictionary
 
 from torch.optim.optimizer import Optimizer, StateDict
 
 from dance.gan.noise.sectors import Sectors
 
-SectorKind: TypeAlias = Literal["directions", "halves"]
+type SectorKind = Literal["directions", "halves"]
 
 _KEY = "dance_sectors"
 _SECTORS: WeakKeyDictionary[Optimizer, Sectors] = WeakKeyDictionary()  # of the latest run of each

@@ -10,7 +10,7 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TypedDict, TypeVar, cast
+from typing import TypedDict, cast
 
 import torch.distributed as dist
 from torch.distributed.rendezvous import rendezvous
@@ -46,7 +46,6 @@ from dance.gan.attached.cluster.recovery import GanRecovery
 
 _HEARTBEAT_MARGIN = 2.0  # a heartbeat may take this many times as long as the last message
 _PATIENT_SILENCE_S = 60.0  # an excused site holds up nobody, whereas dropping it and taking it back does
-_T = TypeVar("_T")
 
 
 class RunStatus(TypedDict):
@@ -155,7 +154,7 @@ class Cluster:
         else:
             self.recovery.attach(replica)
 
-    def run(self, work: Callable[[], _T]) -> _T:
+    def run[T](self, work: Callable[[], T]) -> T:
         """Returns the result of ``work``, which is repeated if a lost site interrupts it."""
         if self.recovery is None:
             return work()

@@ -42,7 +42,7 @@ class PrivateWorld(dist.ProcessGroup):
     """It shows the launcher's rank and number of ranks."""
 
     def __init__(self, rank: int, size: int, name: str) -> None:
-        super().__init__(rank, size)  # type: ignore[call-arg]
+        super().__init__(rank, size)
         self.carrier: dist.ProcessGroup | None = None
         self._name = name
 

@@ -11,7 +11,6 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import asdict, replace
-from typing import TypeVar
 
 import torch
 
@@ -29,7 +28,6 @@ _WAIT_S = 600.0  # for sites to start, for one to return if none is left, and fo
 _POLL_S = 0.2
 _HAS_LEFT = "it has left"  # the reason of `Members.lost` for a node that has closed
 _HUB_NOTE = "gan/hub"
-_T = TypeVar("_T")
 
 
 class GanRecovery(Recovery):
@@ -107,7 +105,7 @@ class GanRecovery(Recovery):
     def rebuild(self, roster: Roster) -> None:
         self.replica.rebuild(self._check_roster(roster))
 
-    def run(self, work: Callable[[], _T]) -> _T:
+    def run[T](self, work: Callable[[], T]) -> T:
         self._raise_shortage()
         return super().run(work)
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Mapping, Set
 from contextlib import suppress
 from dataclasses import asdict, dataclass
-from typing import TypeAlias
 
 import torch
 from torch import Tensor
@@ -45,7 +44,7 @@ class RankSetup:
         return self.generators + self.discriminators
 
 
-_Age: TypeAlias = tuple[int, int]  # how long a network has trained: by its checkpoint, then by its optimizer
+type _Age = tuple[int, int]  # how long a network has trained: by its checkpoint, then by its optimizer
 _UNTRAINED = (0, 0)
 
 

@@ -6,15 +6,14 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from operator import add, sub
-from typing import TypeAlias
 
 import torch
 from torch import Tensor
 
 from dance.distributed.devices.pcie import Downloads
 
-Floats: TypeAlias = Sequence[float]  # one for each channel
-Shape: TypeAlias = tuple[int, ...]  # of one image, without the batch
+type Floats = Sequence[float]  # one for each channel
+type Shape = tuple[int, ...]  # of one image, without the batch
 
 BLOCK_SIDE = 8
 _MIN_MASK_DIMENSIONS = 3  # a map of classes has no channels

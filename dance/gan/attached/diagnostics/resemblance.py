@@ -6,12 +6,11 @@ Independent noise passes each test but for a chance of about e to the power of `
 from __future__ import annotations
 
 import math
-from typing import TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
 
-Array: TypeAlias = NDArray[np.float64]
+type Array = NDArray[np.float64]
 
 _EVIDENCE = 22.0
 _TINY = 1e-300

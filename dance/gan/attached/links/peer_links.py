@@ -14,7 +14,7 @@ import math
 import time
 from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -43,7 +43,6 @@ from dance.policy.base import Send, ask
 
 _SPARE_UNREAD = 5  # messages of a peer that are accepted beyond the window
 WEIGHTS_SHARE = 0.03  # of the time between two rounds, for which weights may occupy a link
-_T = TypeVar("_T")
 
 
 class Links:
@@ -195,7 +194,7 @@ class Links:
             self._sent_allowances = dict(self.matcher.allowances)
         channels.send(packed_messages)
 
-    def receive(self, peer: int, value_type: type[_T], *, is_gossip: bool = False) -> _T:
+    def receive[T](self, peer: int, value_type: type[T], *, is_gossip: bool = False) -> T:
         """Returns the next message of ``peer``. Raises PeerError if it is lost or invalid."""
         inbox = self._gossip_inbox[peer] if is_gossip else self._inbox[peer]
         while not inbox:

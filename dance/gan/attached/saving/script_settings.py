@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from copy import deepcopy
 from dataclasses import dataclass, field
-from typing import SupportsFloat, TypeAlias, cast
+from typing import SupportsFloat, cast
 
 from torch import Tensor
 from torch.optim import Optimizer
@@ -17,7 +17,7 @@ from torch.optim import Optimizer
 from dance.gan.attached.base.model_set import ModelSet
 from dance.gan.attached.base.modes import Hyperparameters, read_hyperparameters
 
-Settings: TypeAlias = dict[str, str]  # the text of each plain value, by its path in a state dict
+type Settings = dict[str, str]  # the text of each plain value, by its path in a state dict
 
 _MAX_ITEMS = 64  # a longer container holds data
 _COUNTERS = ("last_epoch", "_step_count", "_last_lr", "_is_initial", "T_cur", "T_i")

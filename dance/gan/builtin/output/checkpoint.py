@@ -167,7 +167,7 @@ def newest_readable(path: Path, node_id: int = HUB, tell: Callable[[str], None] 
         try:
             load(folder, node_id)
             return folder
-        except DanceError as error:  # noqa: PERF203
+        except DanceError as error:
             tell(f"{str(error).partition(';')[0]}; resuming from the round before it")
     load(oldest, node_id)
     return oldest

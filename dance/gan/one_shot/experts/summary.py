@@ -124,7 +124,7 @@ def image_weights(rows: Tensor, summary: Summary, weights: Tensor) -> Tensor:
 def _load_extractor() -> tuple[nn.Module, Tensor]:
     """Returns the network's first two convolutions, and a random projection of their output."""
     layers = photograph_network().layers[:8]
-    layers.to(memory_format=torch.channels_last)  # type: ignore[call-overload]  # torch's stub forgets it
+    layers.to(memory_format=torch.channels_last)  # torch's stub forgets it
     numel = _CELLS**2 * layers(torch.zeros(1, 3, _SIDE, _SIDE)).shape[1]
     projection = torch.randn(numel, SIZE, generator=torch.Generator().manual_seed(0)) / SIZE**0.5
     return layers, projection

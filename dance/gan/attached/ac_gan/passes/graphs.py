@@ -12,7 +12,6 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
-from typing import TypeAlias
 
 import numpy as np
 import torch
@@ -23,7 +22,7 @@ from dance.gan.attached.base.modes import CallModes, Modes, list_own_attributes
 
 _SEARCHED_ITEMS = 256  # of a container; longer ones are tables, such as a vocabulary
 
-Outputs: TypeAlias = list[list[Tensor]]  # of each call in a pass
+type Outputs = list[list[Tensor]]  # of each call in a pass
 
 
 class GeneratorParts:

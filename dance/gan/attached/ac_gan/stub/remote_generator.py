@@ -230,7 +230,7 @@ class RemoteGenerator:
             may_depend_on_inputs = inputs_need_grad and output.is_floating_point()
             if index in reply.result.differentiable_indices or may_depend_on_inputs:
                 add_feedback = partial(self._add_feedback, reply.graph, index)
-                outputs[index] = _Sample.apply(add_feedback, inputs_need_grad, output, *dependencies)  # type: ignore[no-untyped-call]
+                outputs[index] = _Sample.apply(add_feedback, inputs_need_grad, output, *dependencies)
                 dependencies.append(outputs[index])
         return trees.join(structure, outputs)
 

@@ -9,13 +9,11 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from itertools import chain, count
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from dance.gan.attached.ac_gan import protocol
 from dance.gan.attached.base.role import MAIN_RANK
 from dance.gan.attached.diagnostics.habits import refuse_step_outside
-
-_T = TypeVar("_T")
 
 
 class Site(Protocol):
@@ -85,7 +83,7 @@ class UpdateQueue:
         self.overflow = 0.0
         return self.ask(bool, protocol.Finite())[0] if self.site.is_direct else is_finite
 
-    def ask(self, answer_type: type[_T], *queries: protocol.Query) -> list[_T]:
+    def ask[T](self, answer_type: type[T], *queries: protocol.Query) -> list[T]:
         if not self.is_in_loop and isinstance(queries[0], protocol.Call):
             self._first_call_outside = min(self._first_call_outside, queries[0].number)
         return [take_result(answer_type, answer) for answer in self.site.ask(queries)]
@@ -105,7 +103,7 @@ class UpdateQueue:
         ]
 
 
-def take_result(result_type: type[_T], reply: protocol.Delivery | protocol.Answer) -> _T:
+def take_result[T](result_type: type[T], reply: protocol.Delivery | protocol.Answer) -> T:
     """Returns the result, or raises the error that this site has caused at the G-Node."""
     if reply.failure is not None:
         raise reply.failure.to_exception()
