@@ -126,12 +126,12 @@ def to_pixel_values(images: torch.Tensor, value_range: tuple[float, float] | Non
     uint8 for data of 8 bits, uint16 for whole numbers of up to 16 bits, float32 for all others.
     """
     low, high = value_range or (0.0, 255.0)
-    values = low + (images.cpu().double().clamp(-1, 1).numpy() + 1) * ((high - low) / 2)
+    values: np.ndarray = low + (images.cpu().double().clamp(-1, 1).numpy() + 1) * ((high - low) / 2)
     values = values[:, 0] if values.shape[1] == 1 else values.transpose(0, 2, 3, 1)
     if value_range is None:
-        return np.rint(values).astype(np.uint8)
+        return values.round().astype(np.uint8)
     if fits_16_bits(value_range):
-        return np.rint(values).astype(np.uint16)
+        return values.round().astype(np.uint16)
     return values.astype(np.float32)
 
 

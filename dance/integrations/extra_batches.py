@@ -55,7 +55,8 @@ class _ShuffledSampler:
         try:
             len(self._sampler)
         except TypeError:  # it may be endless
-            return iter(self._sampler)
+            endless: Iterator[Any] = iter(self._sampler)
+            return endless
         batches = list(self._sampler)
         random.Random().shuffle(batches)
         return iter(batches)

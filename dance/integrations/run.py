@@ -150,7 +150,8 @@ class Run(Attachment):
         """
         is_sharded = sharded.is_sharded(model)
         check_gradient_options(self._options, sharded=is_sharded)
-        options = self._options | {"codec": sharded.choose_codec(model, self._options.get("codec", "auto"))}
+        codec = sharded.choose_codec(model, self._options.get("codec", "auto"))
+        options: dict[str, Any] = self._options | {"codec": codec}
         if is_sharded:
             sharded.check_spans_all(model)
             return dance.fsdp.attach(model, **options)

@@ -129,7 +129,7 @@ def _to_vector(labels: Any, *, has_names: bool) -> NDArray[Any] | None:
         raise _NoClassesError(f"{values.dtype} of shape {values.shape}")
     if values.dtype.kind == "U":
         names, indices = np.unique(values, return_inverse=True)
-        return np.array([clean_label(name) for name in names.tolist()], str)[indices]
+        return np.array([clean_label(name) for name in names.tolist()], str).take(indices)
     if values.dtype.kind == "f":
         are_integers = np.isfinite(values).all() and (values == np.rint(values)).all()
         if not are_integers:

@@ -24,7 +24,7 @@ def place_on_grid(values: NDArray[Any], exact_map: NDArray[np.int64], shape: Seq
     """Crops or pads the values. Raises ValueError if they are shifted, and so stick out on one side only."""
     axes = np.abs(exact_map[:, :3]).argmax(1)
     are_reversed = exact_map[:, :3].sum(1) < 0
-    values = np.flip(values.transpose(axes), np.flatnonzero(are_reversed).tolist())
+    values = np.flip(values.transpose(axes), tuple(np.flatnonzero(are_reversed).tolist()))
     starts = exact_map[:, 3] - are_reversed * (np.array(values.shape) - 1)
     ends = starts + values.shape
     if (np.sign(starts) * np.sign(ends - shape) > 0).any():

@@ -145,7 +145,7 @@ def _read_item(name: str, dataset: Any, row: int) -> _Item:
 
 def _convert_mask(mask: Any) -> NDArray[np.uint8]:
     values = np.squeeze(as_array(mask))
-    classes = values.astype(np.uint8)
+    classes: NDArray[np.uint8] = values.astype(np.uint8)
     if values.ndim != 2 or not np.array_equal(values, classes):
         raise ValueError(
             f"its mask has the shape {values.shape} and values from {values.min()} to {values.max()}; "

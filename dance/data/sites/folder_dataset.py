@@ -158,7 +158,7 @@ class MaskReader:
         for page in pages:
             self._numbers[page.path].add(page.number)
         self._codes = np.array(sorted({0, *index.mask_classes}))
-        self._classes = np.array([index.mask_classes.get(code, 0) for code in self._codes], np.uint8)
+        self._classes = np.array([index.mask_classes.get(code, 0) for code in self._codes.tolist()], np.uint8)
         are_ignored = np.isin(self._codes, list(index.ignored_codes))
         self._background = int(self._codes[(self._classes + are_ignored).argmin()])
         self._classes[are_ignored] = ignored

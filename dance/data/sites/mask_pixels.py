@@ -200,7 +200,7 @@ def _read_mask_page(page: Page) -> Plane:
         view = _find_exif_view(file)
         codes = _read_codes(file)
         if file.format == "JPEG":
-            codes = (codes > max(codes.max() // 2, _MAX_LEVELS)) * np.int32(_WHITE)
+            codes = (codes > max(int(codes.max()) // 2, _MAX_LEVELS)) * np.int32(_WHITE)
         elif file.mode != "P":
             codes = _sharpen(codes)
         return Plane(codes, view)

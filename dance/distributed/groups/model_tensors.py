@@ -125,6 +125,7 @@ class ModelTensors:
         if world == 1:
             return 0, 0
 
+        send: Callable[..., Any]
         if site_place is None:
             send = partial(dist.broadcast, group=torch_group, group_src=0)
             num_copies = broadcast_sends(rank, world)

@@ -127,7 +127,7 @@ def new_group(
     ``ranks`` maps global ranks to group ranks. ``members`` are the global ranks if all belong to the default
     group, and otherwise empty. ``device_id`` is the group's GPU, as in `init_process_group`.
     """
-    create_group: Callable[..., tuple[dist.ProcessGroup, Store]] = c10d._new_process_group_helper
+    create_group: Callable[..., Any] = c10d._new_process_group_helper
     world = default_group()
     group_rank = ranks[world.rank()]
     # While the default group has a device, NCCL splits its communicator, which needs all processes.
@@ -146,6 +146,7 @@ def new_group(
         )
     finally:
         world.bound_device_id = world_device
+    assert isinstance(group, dist.ProcessGroup)
     c10d._world.pg_group_ranks[group] = dict(ranks)
     return group
 

@@ -11,6 +11,7 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import pairwise
+from pathlib import Path
 from statistics import fmean
 from typing import Any
 
@@ -18,7 +19,8 @@ import torch
 from torch import Tensor, nn
 
 from dance.gan import skew
-from dance.gan.builtin.config import RunConfig
+from dance.gan.attached.saving.checkpoint_files import CheckpointFiles
+from dance.gan.builtin.config import HUB, RunConfig
 from dance.gan.builtin.models.weights import flatten, list_trained
 
 SECOND_ROWS = ("model-parallel", "data-parallel")
@@ -31,6 +33,12 @@ def find_switch_round(config: RunConfig) -> int | None:
         return None
     period = config.acgan.sync_period
     return max(math.ceil(config.acgan.switch_after / period), _NUM_PERIODS) * period
+
+
+def find_saved_row(checkpoints: Path) -> str | None:
+    """Returns the second row in which the hub has saved. A folder alone may be that of a killed run."""
+    rows = [row for row in SECOND_ROWS if (checkpoints / row).is_dir()]
+    return next((row for row in rows if CheckpointFiles(checkpoints / row, HUB).read_newest()), None)
 
 
 class Decision:

@@ -123,7 +123,8 @@ class WeightedGenerator(_Wrapper):
         images = batch.images
         sheet = torch.cat([images.flatten(), images.new_zeros(2 + len(images))]).float().requires_grad_()
         sheet.register_hook(batch.read_sheet)  # type: ignore[no-untyped-call]
-        return sheet[: images.numel()].view_as(images), list(sheet[images.numel() :].split(_EXACT_NUMEL))
+        rest = torch.split(sheet[images.numel() :], _EXACT_NUMEL)
+        return sheet[: images.numel()].view_as(images), list(rest)
 
     def compute_loss(self, _step: int) -> Tensor | None:
         """Returns a loss that has the gradient of the joint one. It needs a lag of 0."""

@@ -55,7 +55,7 @@ class Stop:
         self._grace_deadline_s = math.inf
         self._is_closed = False
         self._is_main_thread = threading.current_thread() is threading.main_thread()
-        handlers = dict.fromkeys(STOP_SIGNALS, self._handle_stop_signal)
+        handlers: dict[int, object] = dict.fromkeys(STOP_SIGNALS, self._handle_stop_signal)
         self._previous_handlers = set_signal_handlers({**handlers, _INTERRUPT_SIGNAL: self._handle_interrupt})
         self._signal_writer: socket.socket | None = None
         if multiprocess and self._is_main_thread:

@@ -12,8 +12,9 @@ from torch.optim import Optimizer
 
 from dance.codecs.packet import derive_seed
 from dance.gan.attached import AttachedGan, attach
+from dance.gan.attached.saving.outside import Players, load_rank
 from dance.gan.builtin import hub
-from dance.gan.builtin.adaptive import SECOND_ROWS, Decision, find_switch_round
+from dance.gan.builtin.adaptive import SECOND_ROWS, Decision, find_saved_row, find_switch_round
 from dance.gan.builtin.config import HUB
 from dance.gan.builtin.d_node import read_orders
 from dance.gan.builtin.flat_state import pack_generator
@@ -47,12 +48,14 @@ def train(session: Session) -> None:
             if session.meeting is not None:
                 session.meeting.post("second row", row.encode())
                 session.meeting.renew_members()
+        else:  # This rank may have been killed before it saved in the second row.
+            rank.load(session.checkpoints)
         rank.train(row, session.checkpoints / row, first_round=switch_round)
 
 
 def _find_second_row(session: Session) -> str | None:
     """Returns the row that the adaptive layout has chosen, if any. The hub tells nodes that are new."""
-    row = next((row for row in SECOND_ROWS if (session.checkpoints / row).is_dir()), None)
+    row = find_saved_row(session.checkpoints)
     meeting = session.meeting
     if meeting is None:
         return row
@@ -117,6 +120,16 @@ class _Rank:
                 self.decision.decide(list(gan.ask(lambda _: None, lambda _: self.decision.sketches).values()))
                 gan.ask(lambda _: metrics(), self.decision.load_state_dict)
         return pauses.is_over
+
+    def load(self, checkpoints: Path) -> None:
+        """Takes the state in which another row has ended, if this rank has saved one."""
+        discriminator, d_optimizer = self._find_discriminator()
+        players = Players(self.g_node.network, discriminator, self.g_node.optimizer, d_optimizer)
+        progress = load_rank(checkpoints, self.session.node, players)
+        if progress is not None:
+            self.g_node.load_state_dict(progress.objects["g_node"])
+            self.decision.load_state_dict(progress.objects["decision"])
+            self.session.usage.load_state_dict(progress.objects["usage"])
 
     def _attach(self, row: str | None, checkpoints: Path) -> tuple[AttachedGan, bool]:
         """Returns the GAN, and whether only the hub has the generator."""

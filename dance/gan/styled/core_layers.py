@@ -139,7 +139,8 @@ class _Norm(torch.autograd.Function):
         ctx.save_for_backward(maps, gain, offset)
         output = torch.empty_like(maps)
         _native.sync_threads_with_torch()
-        _native.normalize_maps(count, (*ctx.settings, *_locate(maps, gain, offset)), output.data_ptr())
+        norm: Any = (*ctx.settings, *_locate(maps, gain, offset))
+        _native.normalize_maps(count, norm, output.data_ptr())
         return output
 
     @staticmethod
@@ -151,5 +152,6 @@ class _Norm(torch.autograd.Function):
         inputs = [_arrange_maps(maps, count, width, side), gain.contiguous(), offset.contiguous()]
         grad = _arrange_maps(grad, count, width, side)
         grads = list(map(torch.empty_like, inputs))
-        _native.find_norm_grads(count, (*ctx.settings, *_locate(*inputs)), _locate(grad, *grads))
+        norm: Any = (*ctx.settings, *_locate(*inputs))
+        _native.find_norm_grads(count, norm, _locate(grad, *grads))
         return *grads, None, None

@@ -7,6 +7,7 @@ import math
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import pairwise
+from typing import cast
 
 import torch
 import torch.nn.functional as F  # noqa: N812 - its usual name
@@ -80,7 +81,7 @@ class _Level(nn.Module):
         maps = self.noise_maps(noise) + maps
         for norm, conv in zip(self.norms, self.convs, strict=True):
             maps = maps + conv(norm(maps, style))
-        return maps
+        return cast(Tensor, maps)
 
 
 class Generator(nn.Module):

@@ -167,6 +167,31 @@ def test_a_run_in_parts_has_the_bits_of_a_whole_one(
     assert (summary["rounds"], summary.get("switched")) == (12, switched)
 
 
+@pytest.mark.processes
+@pytest.mark.slow
+@pytest.mark.parametrize("simulate", [False, True])
+def test_a_run_that_was_killed_just_after_its_switch_continues_from_there(
+    simulate: bool, tmp_path: Path
+) -> None:
+    whole = replace(QUIET, layout="adaptive", acgan=SWITCHES, rounds=10, out=str(tmp_path / "whole"))
+    whole = replace(whole, simulate=simulate, checkpoint_every=2)
+    killed = replace(whole, out=str(tmp_path / "killed"), resume="auto")
+    images = noise_images([20, 20])
+
+    def run_all(*configs: RunConfig) -> None:
+        if simulate:
+            for config in configs:
+                train(config, data=name_nodes(images))
+        else:
+            train_in_processes(*configs, images=images)
+
+    run_all(whole, replace(killed, rounds=6))
+    [checkpoints] = {path.parent.parent for path in killed.folder.rglob("rank-*.safetensors")}
+    (checkpoints / "model-parallel").mkdir(exist_ok=True)
+    run_all(killed)
+    assert torch.equal(read_raw_weights(killed.folder), read_raw_weights(whole.folder))
+
+
 def resume_apart(rank: int, config: RunConfig, folder: Path) -> None:
     """Each node has its own folder, and the last one has lost it."""
     config = replace(config, out=str(folder / str(rank)), resume="auto")

@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from typing import Any
 
 import torch
 
@@ -27,7 +28,7 @@ from dance.codecs.packet import Packet
 from dance.distributed.engine.buffers import EncodeBuffer
 from dance.distributed.engine.request import Request
 from dance.distributed.transports.gloo.call import WireCall
-from dance.distributed.transports.gloo.messages import Arena, MessageT, Outgoing
+from dance.distributed.transports.gloo.messages import Arena, Outgoing
 from dance.distributed.transports.gloo.receiver import Incoming
 from dance.distributed.transports.gloo.schedule import Part, Row, Vector, schedule
 from dance.distributed.transports.gloo.stager import make_stager
@@ -176,7 +177,7 @@ class AllReduce:
         self._flag_nonfinite(part, self._stager.download(packets, message))
         return message, packets
 
-    def _keep_local_part(self, index: int, part: Part, arena: Arena[MessageT], *, feedback: bool) -> None:
+    def _keep_local_part(self, index: int, part: Part, arena: Arena[Any], *, feedback: bool) -> None:
         """Makes this rank's own elements an uncompressed addend of the row."""
         packets = self._stager.make_packets(arena.take(part.exact_layout))
         for (buffer_index, span), packet in zip(part.chunks, packets, strict=True):

@@ -247,7 +247,8 @@ def new_gloo_group() -> dist.ProcessGroup:
         return _connect_group(get_store(world.require_carrier()))
     if not is_invited():
         agree_on_interface(get_store(), dist.get_rank(), dist.get_world_size())
-    group: dist.ProcessGroup = dist.new_group(backend="gloo")
+    group = dist.new_group(backend="gloo")
+    assert isinstance(group, dist.ProcessGroup)
     return group
 
 

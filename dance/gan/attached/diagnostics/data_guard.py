@@ -242,7 +242,7 @@ def _is_from_table(tensor: Tensor, table: Tensor, *, is_only_data: bool) -> bool
     count = min(len(tensor), len(table), _MAX_ROWS)
     real = _read(_thin_out(table[:count]))
     if (real == real.round()).all():
-        is_data = is_only_data and np.count_nonzero(real, axis=1).max() > 1
+        is_data = is_only_data and int(np.count_nonzero(real, axis=1).max()) > 1
         return is_data and any(resemblance.are_alike_in_columns(*pair) for pair in _pair_ends(tensor, table))
     for end, real_end in _pair_ends(tensor, table):
         is_compared = resemblance.find_continuous(end) | (_get_width(table) > _MAX_COLUMNS)

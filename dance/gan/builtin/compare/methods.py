@@ -28,7 +28,7 @@ def parse_methods(texts: Sequence[str]) -> list[Method]:
     A file has a list `methods` of tables with `algorithm`, perhaps `label`, and settings. Raises ValueError
     for an unknown name, a value of the wrong type, or a repeated label.
     """
-    methods = []
+    methods: list[Method] = []
     for text in texts:
         if Path(text.partition(":")[0]).suffix:
             methods += _read_methods(Path(text).expanduser())

@@ -98,7 +98,7 @@ def write_report(runs: Sequence[Finished], command: str, out: Path) -> None:
     lines += ["", format_code_block(command), ""]
     records = [
         {"label": run.label, "diverged": run.summary.get("error"), "folder": relpath(run.folder, out)}
-        | run.summary
+        | dict(run.summary)
         for run in runs
     ]
     make_folder(out)

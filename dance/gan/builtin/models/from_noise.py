@@ -108,12 +108,11 @@ class FromNoise(nn.Module):
         self.noise_size = latent + 1 if shares else latent
 
     def forward(self, noise: Tensor, labels: Tensor | None = None) -> Tensor:
-        images: Tensor
-        if self.choice is None:
-            images = self.net(noise)
-        else:
+        inputs = [noise]
+        if self.choice is not None:
             latent_noise = noise[:, : self.latent]
             if labels is None:
                 labels = self.choice(noise[:, self.latent], latent_noise)
-            images = self.net(latent_noise, labels)
+            inputs = [latent_noise, labels]
+        images: Tensor = self.net(*inputs)
         return images

@@ -36,7 +36,9 @@ class Up(nn.Module):
     def forward(self, x: Tensor) -> Tensor:
         residual: Tensor = F.interpolate(F.relu(self.norm1(x)), scale_factor=2)
         residual = self.conv2(F.relu(self.norm2(self.conv1(residual))))
-        return residual.add(F.interpolate(x, scale_factor=2))
+        shortcut: Tensor = F.interpolate(x, scale_factor=2)
+        output: Tensor = residual + shortcut
+        return output
 
 
 class Down(nn.Module):

@@ -11,8 +11,9 @@ from dance.codecs.packet import derive_seed
 from dance.distributed.devices.pcie import are_finite
 from dance.errors import DanceError, NonFiniteError
 from dance.gan.attached.base.codecs import Codecs
+from dance.gan.attached.base.role import Stateful
 from dance.gan.attached.saving.outside import Progress, load_rank, save_rank
-from dance.gan.builtin.adaptive import SECOND_ROWS, find_switch_round
+from dance.gan.builtin.adaptive import find_saved_row, find_switch_round
 from dance.gan.builtin.config import HUB
 from dance.gan.builtin.flat_state import pack_generator
 from dance.gan.builtin.models.build import net_shape
@@ -37,7 +38,14 @@ def simulate(session: Session) -> None:
         _Simulation(session).run()
 
 
+def _list_saved(node: Node, usage: Usage) -> dict[str, Stateful]:
+    return {"g_node": node.g_node, "decision": node.decision, "usage": usage}
+
+
 class _Simulation:
+    rounds_done: int
+    row: str | None
+
     def __init__(self, session: Session) -> None:
         assert session.output is not None
         self.session = session
@@ -170,8 +178,7 @@ class _Simulation:
             usage = Usage()
             usage.seconds = self.output.seconds
             usage.counts = self.network.get_counts(rank)
-            objects = {"g_node": node.g_node, "decision": node.decision, "usage": usage}
-            states = {name: target.state_dict() for name, target in objects.items()}
+            states = {name: target.state_dict() for name, target in _list_saved(node, usage).items()}
             if rank == HUB:
                 states["simulation"] = {
                     "num_nodes": len(self.nodes),
@@ -186,7 +193,7 @@ class _Simulation:
 
     def _resume(self) -> None:
         """It is exact if a simulation of the same nodes has saved them all in one round."""
-        self.row = next((row for row in SECOND_ROWS if (self.session.checkpoints / row).is_dir()), None)
+        self.row = find_saved_row(self.session.checkpoints)
         saved = {rank: load_rank(self._folder, rank, node.players) for rank, node in self.nodes.items()}
         own = saved[HUB] or Progress(0, {})
         self.rounds_done = self._saved_round = self._first_round + own.step
@@ -210,7 +217,7 @@ class _Simulation:
     def _load_objects(self, rank: int, states: Mapping[str, Any]) -> None:
         node = self.nodes[rank]
         usage = Usage()
-        for name, target in {"g_node": node.g_node, "decision": node.decision, "usage": usage}.items():
+        for name, target in _list_saved(node, usage).items():
             if name in states:
                 target.load_state_dict(states[name])
         for kind, count in usage.counts.items():

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from copy import deepcopy
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -40,7 +41,8 @@ class Node:
 
     def copy_from(self, other: Node) -> None:
         """Takes the networks, the optimizers and the moving average of ``other``."""
-        for own, theirs in zip(self.players, other.players, strict=True):
+        pairs: Iterable[tuple[Any, Any]] = zip(self.players, other.players, strict=True)
+        for own, theirs in pairs:
             own.load_state_dict(deepcopy(theirs.state_dict()))
         self.g_node.load_state_dict({**other.g_node.state_dict(), "fits": {}})
 

@@ -79,7 +79,7 @@ def _encode_varints(integers: np.ndarray) -> bytes:
         remainder = remainder >> _DIGIT_BITS
     stream: np.ndarray = np.stack(digits, 1).ravel()
     stream = stream[stream != _NO_DIGIT]
-    return stream.astype(np.uint8).tobytes()
+    return bytes(stream.astype(np.uint8))
 
 
 def unpack(message: Tensor, count: int) -> Tensor:
@@ -107,7 +107,8 @@ def _decode_varints(varints: np.ndarray, count: int) -> np.ndarray:
     digit_values = (varints & _DIGIT_MASK).astype(np.int64) << (_DIGIT_BITS * digit_positions)
     codes = np.add.reduceat(digit_values, starts) if count else digit_values
     magnitudes = codes >> 1
-    return np.where(codes & 1, -magnitudes, magnitudes)
+    values: np.ndarray = np.where(codes & 1, -magnitudes, magnitudes)
+    return values
 
 
 def _damage_error(reason: str) -> DanceError:
