@@ -517,7 +517,7 @@ const Tensor& resize(const Tensor& self, at::IntArrayRef size, std::optional<at:
   return self;
 }
 
-const simulated::HiddenKernels hidden_kernels(c10::DispatchKey::KIND);
+simulated::HiddenKernels hidden_kernels(c10::DispatchKey::KIND);
 
 IMPLEMENT(_, KIND, m) { m.fallback(torch::CppFunction::makeFromBoxedFunction<&run>()); }
 
@@ -568,6 +568,7 @@ TORCH_LIBRARY(simulated, m) {
   m.def("use_addresses(int[] spans, int num_reads, int device, int stream, str name) -> ()", &use_addresses);
   m.def("resize_storage(Tensor of, int num_bytes) -> ()", &resize_storage);
   m.def("fill_new_memory(bool fills) -> ()", [](bool fills) { fills_new_memory = fills; });
+  m.def("restore_kernels() -> ()", [] { hidden_kernels.restore(); });
   m.def("take_faults() -> str[]", &take_faults);
   m.def("host_waits() -> int", [] { return host_waits; });
   m.def("current_stream(int device) -> int", [](int64_t device) { return current_streams[device]; });

@@ -9,7 +9,6 @@
 
 namespace simulated {
 
-// They are hidden while this object lives. Their libraries hold iterators to them, and unregister them at exit.
 class HiddenKernels {
  public:
   explicit HiddenKernels(c10::DispatchKey key) : key_(key) {
@@ -22,9 +21,9 @@ class HiddenKernels {
       entry.updateDispatchTable_(dispatcher_, key_);
     }
   }
-  HiddenKernels(const HiddenKernels&) = delete;
-  HiddenKernels& operator=(const HiddenKernels&) = delete;
-  ~HiddenKernels() {
+
+  // Their libraries hold iterators to them, and unregister them at exit. Call this before.
+  void restore() {
     for (auto& [entry, kernels] : hidden_) entry->kernels_[key_].splice(entry->kernels_[key_].end(), kernels);
   }
 

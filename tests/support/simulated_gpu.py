@@ -6,6 +6,7 @@ a GPU could run operations in another order than the tests saw.
 
 from __future__ import annotations
 
+import atexit
 import ctypes
 import gc
 import hashlib
@@ -93,6 +94,7 @@ def require(*flags: str) -> Path:
 def start(library: Path) -> None:
     """Gives this process the simulated devices, with `torch.cuda` and the kernels of dance."""
     torch.ops.load_library(library)
+    atexit.register(torch.ops.simulated.restore_kernels)
     _replace_torch_cuda()
     _replace_kernels()
 

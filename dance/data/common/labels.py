@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -129,7 +129,7 @@ def _to_vector(labels: Any, *, has_names: bool) -> NDArray[Any] | None:
         raise _NoClassesError(f"{values.dtype} of shape {values.shape}")
     if values.dtype.kind == "U":
         names, indices = np.unique(values, return_inverse=True)
-        return np.array([clean_label(name) for name in names.tolist()], str).take(indices)
+        return cast(np.ndarray, np.array([clean_label(name) for name in names.tolist()], str)[indices])
     if values.dtype.kind == "f":
         are_integers = np.isfinite(values).all() and (values == np.rint(values)).all()
         if not are_integers:

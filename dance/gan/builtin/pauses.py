@@ -103,9 +103,8 @@ class Pauses:
 
     def _find_end(self) -> int:
         if self._gan.step == 0 and self._session.members is not None and self._is_served:
-            return (
-                self._first_round + 1
-            )  # A hub that alone has the generator can return only if it has saved.
+            # A hub that alone has the generator can return only if it has saved.
+            return self._first_round + 1
         return min(find_next_pause(self._config, self.rounds_done), self._last_round)
 
     def _should_pause(self, round_index: int) -> bool:

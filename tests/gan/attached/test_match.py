@@ -1,6 +1,7 @@
 """`gan.match` between real processes. The rate of each link is given, so that no result depends on timing."""
 
 import math
+from dataclasses import replace
 from unittest import mock
 
 import pytest
@@ -14,8 +15,10 @@ from torch.nn import functional
 from dance.bandwidth import LinkEstimate
 from dance.bench.images import draw_images
 from dance.gan import attach
+from dance.gan.attached.links import peer_links
 from dance.gan.attached.links.controller import Direction
 from dance.gan.attached.links.link_rates import LinkRates
+from dance.policy.base import ask
 
 pytestmark = pytest.mark.processes
 
@@ -26,14 +29,16 @@ def photos():
 
 
 def set_rates(rank, mbps_by_site):
-    def estimate_to(_, peer):
-        mbps = mbps_by_site.get(rank or peer)
-        return LinkEstimate(rate_mbps=mbps, latency_s=0.0) if mbps else None
+    def ask_with_rates(policy, send):
+        rates = [mbps_by_site.get(rank or int(peer)) for peer in send.target.split()]
+        links = [LinkEstimate(rate_mbps=mbps, latency_s=0.0) for mbps in rates] if all(rates) else ()
+        return ask(policy, replace(send, links=links))
 
     def describe(_, site, load, *, is_incoming):
         return Direction(mbps_by_site[site], mbps_by_site[site], load) if site else Direction(0.0, 0.0, load)
 
-    mock.patch.multiple(LinkRates, estimate_to=estimate_to, describe=describe).start()
+    mock.patch.object(LinkRates, "describe", describe).start()
+    mock.patch.object(peer_links, "ask", ask_with_rates).start()
 
 
 class Perfect(nn.Module):
