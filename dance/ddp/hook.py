@@ -32,7 +32,6 @@ from dance.distributed.engine.group import get_state
 from dance.lowrank.look_ahead import LookAhead, Optimizers
 from dance.lowrank.peers import connect_ahead
 
-type GradBucket = dist.GradBucket  # type: ignore[attr-defined,name-defined,unused-ignore]
 _COMPRESSIBLE_DTYPES = tuple(getattr(torch, name) for name in DTYPES)
 
 
@@ -138,7 +137,7 @@ def _register_hook(ddp: DistributedDataParallel, state: CompressionState) -> Non
         ) from error
 
 
-def compress_hook(state: CompressionState, bucket: GradBucket) -> Future[torch.Tensor]:
+def compress_hook(state: CompressionState, bucket: dist.GradBucket) -> Future[torch.Tensor]:
     """Replaces the gradients in ``bucket`` by their mean over all ranks, in place.
 
     It waits for other ranks only at the last bucket of a step with "lowrank" or PowerSGD, and when a policy
@@ -212,7 +211,7 @@ def _finish_step(state: CompressionState) -> None:
 
 
 def _describe_bucket(
-    state: CompressionState, bucket: GradBucket, parameters: Sequence[torch.Tensor]
+    state: CompressionState, bucket: dist.GradBucket, parameters: Sequence[torch.Tensor]
 ) -> Bucket | None:
     """Returns names and layout of ``bucket``, None if its gradients cannot be compressed."""
     key = tuple(map(id, parameters))
@@ -235,7 +234,7 @@ def _describe_bucket(
 
 
 @bypass()
-def _reduce_uncompressed(group: dist.ProcessGroup | None, bucket: GradBucket) -> Future[torch.Tensor]:
+def _reduce_uncompressed(group: dist.ProcessGroup | None, bucket: dist.GradBucket) -> Future[torch.Tensor]:
     """Averages a bucket with torch's own all-reduce, which `bypass` hides from ``compress_all``."""
     buffer = bucket.buffer()
     if buffer.layout != torch.strided:

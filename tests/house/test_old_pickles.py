@@ -54,12 +54,14 @@ def test_a_former_module_offers_nothing_else():
 
 
 LOAD_SETTINGS = """
-import io, torch
+import io, torch, zipfile
 from dance.gan import RunConfig
-file = io.BytesIO()
-torch.save(RunConfig(seed=3), file, _use_new_zipfile_serialization=False)
-former_data = file.getvalue().replace(b"dance.gan.builtin.config", b"dance.gan.config")
-assert torch.load(io.BytesIO(former_data), weights_only=True) == RunConfig(seed=3)
+file, former_file = io.BytesIO(), io.BytesIO()
+torch.save(RunConfig(seed=3), file)
+with zipfile.ZipFile(file) as archive, zipfile.ZipFile(former_file, "w") as former:
+    for name in archive.namelist():
+        former.writestr(name, archive.read(name).replace(b"dance.gan.builtin.config", b"dance.gan.config"))
+assert torch.load(io.BytesIO(former_file.getvalue()), weights_only=True) == RunConfig(seed=3)
 """
 
 

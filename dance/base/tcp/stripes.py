@@ -34,6 +34,7 @@ _LOG = logging.getLogger("dance.distributed")
 _PIECE_HEADER = struct.Struct("!QQI")
 _MIN_PIECE_NBYTES = 8 << 10
 _MAX_PIECE_NBYTES = 256 << 10
+_TCP_NOTSENT_LOWAT = 25  # of Linux; portable builds of Python, such as those of uv, lack the name
 _MAX_UNSENT_NBYTES = 8 << 10  # in the kernel; a stripe with more counts as busy
 _TRIES = 3  # to open a stripe
 _RETRY_S = 2.0
@@ -146,7 +147,7 @@ class StripeSender:
     def _greet(self, sock: socket.socket) -> None:
         sock.settimeout(CONNECT_S)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _MAX_UNSENT_NBYTES)
+        sock.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, _MAX_UNSENT_NBYTES)
         turn_on_keepalive(sock)
         sock.sendall(self._token)
         if sock.recv(len(_WELCOME)) != _WELCOME:

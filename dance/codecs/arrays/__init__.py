@@ -81,7 +81,7 @@ def _find_by_protocol(x: Array, label: str) -> Kind:
                 "(cupy-cuda12x for CUDA 12), or pass a torch tensor"
             ) from None
         return CupyKind(cupy, convert=True)  # it views each array through cupy.asarray
-    if hasattr(x, "__dlpack__") and hasattr(x, "__dlpack_device__"):
+    if hasattr(x, "__dlpack__") and hasattr(x, "__dlpack_device__") and not isinstance(x, np.generic):
         # The namespace is the array's library, whose from_dlpack converts results back.
         namespace = getattr(x, "__array_namespace__", None)
         return DlpackKind(None if namespace is None else namespace())
