@@ -12,9 +12,11 @@ from dance.cli.gans import TrainConfig
 from dance.cli.parsing import build_config, parse, read_flags
 from dance.cli.sample import SampleConfig
 from dance.gan.builtin.config import RunConfig
-from dance.gan.builtin.config.settings import FlganConfig
+from dance.gan.builtin.config.settings import AcganConfig, FlganConfig
 
-FILE = RunConfig(seed=7, mirror=True, image_size=32, flgan=FlganConfig(epochs=3, deltas=True))
+FILE = RunConfig(
+    seed=7, mirror=True, image_size=32, flgan=FlganConfig(epochs=3), acgan=AcganConfig(sectors=True)
+)
 
 
 @pytest.mark.parametrize(
@@ -40,7 +42,7 @@ FILE = RunConfig(seed=7, mirror=True, image_size=32, flgan=FlganConfig(epochs=3,
         ("--simulate", "simulate", True),
         ("--no-mirror", "mirror", False),
         ("--no-mirror --mirror", "mirror", True),
-        ("--flgan.no-deltas", "flgan.deltas", False),
+        ("--acgan.no-sectors", "acgan.sectors", False),
     ],
 )
 def test_a_flag_sets_its_field_with_or_without_a_file_of_defaults(line: str, path: str, value: Any) -> None:

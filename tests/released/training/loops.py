@@ -13,8 +13,10 @@ from released.training.regression import WIDE, WIDTH, Model, Outcome, check_fini
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.lr_scheduler import ExponentialLR, LambdaLR
+from torch.utils._pytree import tree_map_only
 from torch.utils.data import DataLoader, DistributedSampler
 
 import dance
@@ -51,10 +53,22 @@ def _resume(checkpoints: Checkpoints, parts: Parts) -> tuple[Leaves, int]:
     return list_leaves(_collect(parts) | {"random": {"cpu": torch.get_rng_state()}}), step
 
 
+def _renew_shards(state: Any, model: nn.Module) -> Any:
+    """A pickled DeviceMesh works only in the version of torch that wrote it, so shards get the model's."""
+
+    def renew(stored: DTensor) -> DTensor:
+        like = next(weight for weight in model.parameters() if weight.shape == stored.shape)
+        return DTensor.from_local(
+            stored.to_local(), like.device_mesh, like.placements, shape=like.shape, stride=like.stride()
+        )
+
+    return tree_map_only(DTensor, renew, state)
+
+
 def _load(path: Path, parts: Parts) -> Leaves:
     if path.exists():
         for name, state in torch.load(path, weights_only=True).items():
-            parts[name].load_state_dict(state)
+            parts[name].load_state_dict(state if name == "state" else _renew_shards(state, parts["model"]))
     return list_leaves(_collect(parts))
 
 

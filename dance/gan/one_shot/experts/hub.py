@@ -89,9 +89,11 @@ class Hub:
             tensors = decode(message)
             thetas[node] = self.initial_theta + tensors.pop(EXPERT)
             fits[node] = tensors
+        is_known = all(node in self.thetas and thetas[node].equal(self.thetas[node]) for node in generators)
+        if not is_known:
+            self._student = {}
         self.thetas = dict(sorted(thetas.items()))
         self._fits = fits
-        self._student = {}
 
     def finish(self) -> None:
         """Distills the mixture, if that is wanted and not done yet."""
