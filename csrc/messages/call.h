@@ -1,6 +1,6 @@
 // All the coding of a collective in which a rank sends each peer at most one message per phase, on the CPU.
 //
-// Oracle: dance/distributed/gloo/all_reduce.py. Test: tests/distributed/test_repeated_calls.py.
+// Oracle: dance/distributed/transports/gloo/all_reduce.py. Test: tests/distributed/test_repeated_calls.py.
 #pragma once
 
 #include <cstdint>

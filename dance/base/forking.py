@@ -9,12 +9,14 @@ has a guard for ``__main__``.
 
 from __future__ import annotations
 
+import atexit
 import gc
 import json
 import os
 import signal
 import subprocess
 import sys
+import warnings
 from collections.abc import Sequence
 from importlib import import_module
 from pathlib import Path
@@ -63,13 +65,16 @@ def run_forks(report: Path, restarts: int, module: str, arguments: Sequence[str]
     import_module(module).preload(*arguments)
     del sys.modules[module]  # it runs again as __main__
     gc.freeze()  # a collection would write to each object, and so copy the shared pages
+    atexit.register(gc.unfreeze)  # Triton would report its frozen objects as leaks
     gc.enable()
 
     count = int(os.environ["LOCAL_WORLD_SIZE"])
     parent_pid = os.getpid()
     forks: dict[int, Process] = {}
     for rank in range(count):
-        pid = os.fork()
+        # The thread of `exit_with_parent` holds no lock, and each fork starts its own.
+        with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+            pid = os.fork()
         if pid == 0:
             os.setsid()
             os.environ.update(_make_rank_env(rank))

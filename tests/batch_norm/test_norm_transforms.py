@@ -101,6 +101,9 @@ def test_a_network_in_train_mode_is_scripted_traced_and_exported_as_a_plain_one(
     norm = AllSitesNorm([network])
     exported = torch.export.export(network, (BATCH,)).module()
     strict = torch.export.export(network, (BATCH,), strict=True).module()
-    for other in (torch.jit.script(network), torch.jit.trace(network, BATCH), exported, strict):
+    others = [exported, strict]
+    if hasattr(torch.jit, "script"):  # torch 2.16 has no TorchScript
+        others += [torch.jit.script(network), torch.jit.trace(network, BATCH)]
+    for other in others:
         torch.testing.assert_close(other(BATCH), expected)
     norm.remove()

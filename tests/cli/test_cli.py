@@ -6,6 +6,7 @@ import dataclasses
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -433,17 +434,17 @@ def test_train_leaves_what_it_promises(run_folder: Path) -> None:
 
 
 @pytest.mark.processes
-def test_a_corrupt_checkpoint_is_named(run_folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    (path,) = run_folder.glob("checkpoints/round-00000006/node-001.safetensors")
-    whole = path.read_bytes()
-    path.write_bytes(whole[:-5])
-    try:
-        # The whole run would go on from the round before this one.
-        code, text = fails(capsys, "train", "--resume", str(path.parent), "--rounds", "8")
-        assert code == 1
-        assert str(path) in text
-    finally:
-        path.write_bytes(whole)
+def test_a_corrupt_checkpoint_is_named(
+    run_folder: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    copy = shutil.copytree(run_folder, tmp_path / "copy")
+    paths = list(copy.rglob("rank-0001.safetensors"))
+    assert len(paths) == 2  # With one intact checkpoint the run would go on.
+    for path in paths:
+        path.write_bytes(path.read_bytes()[:-5])
+    code, text = fails(capsys, "train", "--resume", str(copy), "--rounds", "8")
+    assert code == 1
+    assert f"rank 1 in {paths[0].parents[1]} are damaged" in text
 
 
 @pytest.mark.processes

@@ -44,7 +44,7 @@ def test_the_description_stands_without_the_repository(tmp_path, monkeypatch):
     assert "pip install" in description
     assert not re.search(r"(^|`)make ", description, re.MULTILINE)  # the source archive has no Makefile
     assert metadata.get_all("Project-URL")
-    assert sum("Python :: 3." in classifier for classifier in metadata.get_all("Classifier", [])) == 6
+    assert sum("Python :: 3." in classifier for classifier in metadata.get_all("Classifier", [])) == 3
 
 
 @pytest.mark.slow

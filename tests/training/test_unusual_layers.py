@@ -51,6 +51,11 @@ class Cache(nn.Module):
         return rows + (self.positions[: len(rows)] - torch.arange(len(rows)))[:, None]
 
 
+needs_torchscript = pytest.mark.skipif(
+    not hasattr(torch.jit, "script"), reason="torch 2.16 has no TorchScript"
+)
+
+
 def script(module):
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)
@@ -145,6 +150,7 @@ def follow_remedies(rank):
     assert rank or not torch.equal(g.weight, start)
 
 
+@needs_torchscript
 def test_the_remedies_for_scripted_networks_help():
     run_ranks(follow_remedies, 2)
 
@@ -165,6 +171,7 @@ def train_traced_generator(rank):
     return weights
 
 
+@needs_torchscript
 def test_a_traced_generator_trains_at_rank_0_like_a_plain_one():
     (plain_weights, traced_weights), _ = run_ranks(train_traced_generator, 2)
     torch.testing.assert_close(traced_weights, plain_weights)

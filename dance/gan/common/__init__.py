@@ -6,5 +6,6 @@ trees                     nested values, such as batches and the arguments of a 
 pictures, page            grids of images and curves; the template of reports
 trained                   a trained generator, and its export
 devices, torch_defaults   the flag --device; torch's global settings and seeds for a block of code
+ranks                     how the processes of one machine begin and end
 rows                      joins the results of a loop with large temporary tensors
 """

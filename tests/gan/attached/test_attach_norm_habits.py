@@ -143,7 +143,8 @@ def translate(rank, norm, size, *, has_graph=True, **options):
             descend(d_sgd, discriminator(fake.detach()).mean())
             descend(g_sgd, discriminator(generator(IMAGES[rank][:size])).mean())
     hook.remove()
-    torch.jit.script(generator)
+    if hasattr(torch.jit, "script"):  # torch 2.16 has no TorchScript
+        torch.jit.script(generator)
     gan.close()
     return outputs[-1], " ".join(str(each.message) for each in caught)
 

@@ -85,8 +85,8 @@ def count_generator_steps(rank):
 
 def test_a_slow_site_does_not_train_alone_after_a_stream_or_a_break():
     (generator_steps, main_step), (_, site_step) = run_ranks(count_generator_steps, 2)
-    assert generator_steps == [STEPS] * 3
-    assert main_step == site_step <= 3 * (STEPS + 1)  # the site completes a batch that it has begun
+    assert set(generator_steps) <= {STEPS, STEPS + 1}  # the site completes a batch that it has begun
+    assert main_step == site_step <= 3 * (STEPS + 1)
 
 
 @pytest.mark.parametrize(("is_rebuilt", "length"), [(False, 5), (True, 5), (False, None)])

@@ -41,9 +41,6 @@ def test_shares_of_choices_are_those_of_the_normal_distribution() -> None:
 
 @pytest.mark.parametrize("latent", [1, 8, 64])
 @pytest.mark.parametrize("traced", [False, True])
-@pytest.mark.filterwarnings(
-    "ignore::DeprecationWarning", "ignore::FutureWarning", "ignore::torch.jit.TracerWarning"
-)
 def test_a_mixture_keeps_its_shares_under_truncation_and_tracing(traced: bool, latent: int) -> None:
     """Expert k returns k. A share of 4,000 draws is within 5 deviations, 0.04, of its probability."""
     shares, experts = [0.1, 0.0, 0.5, 0.4], [nn.Linear(latent, 1).requires_grad_(False) for _ in range(4)]
@@ -53,7 +50,7 @@ def test_a_mixture_keeps_its_shares_under_truncation_and_tracing(traced: bool, l
     mixture = Mixture(experts, shares, latent)
     mixture.choice.make_relative(latent)
     example, noise = torch.randn(2, 4000, latent + 1, generator=torch.Generator().manual_seed(0))
-    module = torch.jit.trace(mixture, example) if traced else mixture
+    module = torch.export.export(mixture, (example,)).module() if traced else mixture
     assert torch.equal(module(noise / 2), mixture(noise))
     assert (module(noise).long().flatten().bincount() / 4000).tolist() == pytest.approx(shares, abs=0.04)
     # An expert gets standard noise: of 400 draws or more the mean square is within 5 deviations of 1.

@@ -73,9 +73,7 @@ def test_labels_have_the_shares_that_were_stated() -> None:
         adopt_num_classes(replace(config, label_shares=(1.0, 2.0)), run_data(CONFIG, labelled(part())))
 
 
-def test_labels_of_several_batches_and_of_a_sample() -> None:
-    config = replace(CONFIG, num_classes=3)
-    assert torch.equal(draw_labels(config, 4, 5, 15), draw_labels(config, 4, 5).repeat(3))
+def test_the_labels_of_a_sample_take_turns() -> None:
     assert cycle_labels(7, 3).tolist() == [0, 1, 2, 0, 1, 2, 0]
 
 

@@ -156,7 +156,7 @@ def test_a_round_sends_and_takes_what_the_formulas_say(tmp_path: Path) -> None:
     compute = f"{site_s}s; 0: {hub_s}s"
     summary = train_in(tmp_path, QUIET, codec="none", rounds=1, links=links, compute=compute)
     images = 4 * QUIET.batch_size * torch.Size(SHAPE).numel()
-    answer = images + 4 * QUIET.batch_size * QUIET.latent  # with the noise of the next batch
+    answer = images + 2 * 4 * QUIET.batch_size  # with the round and the site of each image of the next batch
     assert summary["bytes_sent_by_kind"] == {"image": n * images, "feedback": n * answer}
     byte_s = 1 / (rate * BYTES_PER_MEGABIT)
     first_answer_s = hub_s * GENERATE + images * byte_s + 2 * delay + site_s

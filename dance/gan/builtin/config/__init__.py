@@ -6,6 +6,7 @@ The docstring of each field is the help text of its flag. Nested configs such as
     defaults         values that depend on the algorithm or the model
     named_settings   settings by dotted name, and in files
     objects          codecs, topologies, traces, policies and losses as text
+    simulation       the speed of simulated nodes
     validation       the checks before a run starts
     data_paths       how a run stores the path of its data
     migration        the settings that earlier releases have saved

@@ -56,6 +56,21 @@ def test_combined_verdicts_are_the_gradient_of_the_formula(scheme: str) -> None:
     torch.testing.assert_close(Weighting(scheme, mean_loss, SHARPNESS).combine(verdicts), expected)
 
 
+def test_sharp_f2a_forgives_first_and_sharp_gman_hears_the_harshest() -> None:
+    logits = torch.tensor([[2.0, -1.0], [-2.0, 0.5], [0.0, 0.0]])[..., None]
+    shares = torch.full((3,), 1 / 3)
+    f2a, gman = (Weighting(name, mean_loss, 1e3).compute_loss(logits, shares) for name in ("f2a", "gman"))
+    torch.testing.assert_close(f2a, mean_loss(logits.amax(0)))
+    torch.testing.assert_close(gman, max(map(mean_loss, logits)))
+
+
+@pytest.mark.parametrize("scheme", SCHEMES)
+def test_sure_discriminators_leave_everything_finite(scheme: str) -> None:
+    logits = torch.tensor([[200.0, -200.0], [-200.0, -200.0], [0.0, 200.0]])
+    verdicts = [Verdict(row, torch.ones(2, 1, 2, 2), 10) for row in logits]
+    assert Weighting(scheme, mean_loss, SHARPNESS).combine(verdicts).isfinite().all()
+
+
 @pytest.mark.parametrize("count", [1, 2, 6, 7])
 def test_generators_take_the_rows_in_turn(count: int) -> None:
     generators = Generators(nn.Bilinear(2, 2, 4) for _ in range(3))
