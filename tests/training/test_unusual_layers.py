@@ -51,9 +51,7 @@ class Cache(nn.Module):
         return rows + (self.positions[: len(rows)] - torch.arange(len(rows)))[:, None]
 
 
-needs_torchscript = pytest.mark.skipif(
-    not hasattr(torch.jit, "script"), reason="torch 2.16 has no TorchScript"
-)
+needs_torchscript = pytest.mark.skipif(not hasattr(torch.jit, "script"), reason="torch 2.16 has removed it")
 
 
 def script(module):
