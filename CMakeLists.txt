@@ -17,6 +17,10 @@ include(cmake/cpu_targets.cmake)
 include(cmake/cuda.cmake)
 include(cmake/manylinux.cmake)
 
+# pybind11 would also look for libpython. If it finds that of another version, a second build fails.
+if(NOT CMAKE_CROSSCOMPILING)
+  find_package(Python REQUIRED COMPONENTS Interpreter Development.Module)
+endif()
 set(PYBIND11_FINDPYTHON ON)
 find_package(pybind11 3 CONFIG REQUIRED)
 

@@ -11,7 +11,7 @@ first step of a resumed run follows it.
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import Any
+from typing import Any, TypeAlias
 
 import torch
 import torch.distributed as dist
@@ -32,6 +32,8 @@ from dance.distributed.engine.group import get_state
 from dance.lowrank.look_ahead import LookAhead, Optimizers
 from dance.lowrank.peers import connect_ahead
 
+# DDP compares the hook's annotation with this class, so it cannot be a `type` statement.
+GradBucket: TypeAlias = dist.GradBucket  # type: ignore[attr-defined,name-defined,unused-ignore]  # noqa: UP040
 _COMPRESSIBLE_DTYPES = tuple(getattr(torch, name) for name in DTYPES)
 
 
@@ -137,7 +139,7 @@ def _register_hook(ddp: DistributedDataParallel, state: CompressionState) -> Non
         ) from error
 
 
-def compress_hook(state: CompressionState, bucket: dist.GradBucket) -> Future[torch.Tensor]:
+def compress_hook(state: CompressionState, bucket: GradBucket) -> Future[torch.Tensor]:
     """Replaces the gradients in ``bucket`` by their mean over all ranks, in place.
 
     It waits for other ranks only at the last bucket of a step with "lowrank" or PowerSGD, and when a policy
@@ -211,7 +213,7 @@ def _finish_step(state: CompressionState) -> None:
 
 
 def _describe_bucket(
-    state: CompressionState, bucket: dist.GradBucket, parameters: Sequence[torch.Tensor]
+    state: CompressionState, bucket: GradBucket, parameters: Sequence[torch.Tensor]
 ) -> Bucket | None:
     """Returns names and layout of ``bucket``, None if its gradients cannot be compressed."""
     key = tuple(map(id, parameters))
@@ -234,7 +236,7 @@ def _describe_bucket(
 
 
 @bypass()
-def _reduce_uncompressed(group: dist.ProcessGroup | None, bucket: dist.GradBucket) -> Future[torch.Tensor]:
+def _reduce_uncompressed(group: dist.ProcessGroup | None, bucket: GradBucket) -> Future[torch.Tensor]:
     """Averages a bucket with torch's own all-reduce, which `bypass` hides from ``compress_all``."""
     buffer = bucket.buffer()
     if buffer.layout != torch.strided:
