@@ -97,6 +97,15 @@ class Loop:
         finally:
             self.is_working = False
 
+    def _explain_skipping(self) -> None:
+        """Tells a script that starts at epoch 0 in a more advanced run why its first loops yield nothing."""
+        if self.epoch == 0 and self._role.run_epoch > 0:
+            LOG.warning(
+                f"dance.gan: this rank has joined a run in epoch {self._role.run_epoch}, so as many "
+                "loops over gan.batches yield nothing. If the script skips finished epochs itself, they are "
+                "skipped twice; loop over range(gan.epoch, epochs) instead"
+            )
+
     def _begin_epoch(self, length: int | None, weight: float) -> int | None:
         """Begins an epoch with the other ranks.
 
@@ -119,6 +128,7 @@ class Loop:
                 LOG.error(f"dance.gan: the scripts of the sites may have ended. {COUNT_STEPS}")
             raise
         if until_step is None:
+            self._explain_skipping()
             self._end_epoch()
         else:
             self.in_epoch = True

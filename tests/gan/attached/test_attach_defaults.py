@@ -175,7 +175,18 @@ def test_a_generator_that_rests_in_eval_mode_draws_in_training_mode():
         descend(g_adam, -d(fake).mean())
         g.eval()
     gan.close()
-    assert g[1].num_batches_tracked == STEPS - 1  # the second step has shown the habit
+    assert g[1].num_batches_tracked == STEPS
+
+
+def test_a_generator_that_is_set_to_eval_mode_for_good_stays_in_it():
+    g, d, g_adam, _ = networks = build(0, nn.BatchNorm1d)
+    gan = attach(*networks)
+    for _, fake in gan.samples(make_loader(0), inputs=lambda real: torch.randn(8, 4)):
+        descend(g_adam, -d(fake).mean())
+        if gan.step == 2:
+            g.eval()
+    gan.close()
+    assert g[1].num_batches_tracked == 3
 
 
 def send_images(rank, options, share_data):

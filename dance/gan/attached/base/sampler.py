@@ -31,6 +31,7 @@ class GeneratorTurn:
         self._layers = list(generator.modules())
         self._trained = self._list_thawed() or self._parameters  # in the last backward pass
         self._training_layers: list[nn.Module] = []  # that the script has taken out of eval mode for it
+        self._num_draws = 0
 
     def _list_thawed(self) -> list[Tensor]:
         return [parameter for parameter in self._parameters if parameter.requires_grad]
@@ -52,6 +53,11 @@ class GeneratorTurn:
     def watch(self, fake: object) -> None:
         """Learns the state from the backward pass through ``fake``, which was drawn just now."""
         resting_layers = [layer for layer in self._layers if not layer.training]
+        self._num_draws += 1
+        if self._num_draws == 1:  # no layer has had a chance to rest yet
+            resting_layers = self._layers
+        elif self._num_draws == 2:
+            self._training_layers = [layer for layer in self._training_layers if not layer.training]
         with suppress(ValueError):  # a local generator may return any object
             for output in trees.list_tensors(fake):
                 if output.grad_fn is not None:
