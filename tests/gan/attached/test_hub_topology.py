@@ -46,6 +46,27 @@ def test_sites_take_their_mean_and_send_their_weights_only_to_rank_0(every):
             torch.testing.assert_close(seen[step], expected)
 
 
+def count_bytes(rank, codec):
+    gan, discriminator, optimizers = make_gan(pipeline=0, codec={"discriminator": codec})
+    for _, fake in gan.samples(range(STEPS) if rank else None, inputs=lambda _: torch.ones(2, 4)):
+        discriminator.weight.grad = -MOVES[rank : rank + 1]
+        fake.mean().backward()
+        for optimizer in optimizers:
+            optimizer.step()
+    stats = gan.stats()
+    gan.close()
+    return stats["bytes_sent"], stats["raw_bytes"]
+
+
+@pytest.mark.processes
+def test_the_raw_bytes_of_a_compressed_mean_are_those_of_an_exact_one():
+    exact, compressed = (run_ranks(count_bytes, 3, codec) for codec in ("none", "int4"))
+    for (exact_nbytes, _), (nbytes, raw_nbytes) in zip(exact, compressed, strict=True):
+        assert nbytes < 0.7 * exact_nbytes
+        # Headers of some 40 bytes and reports on the link vary, beside 1,200 bytes of weights.
+        assert raw_nbytes == pytest.approx(exact_nbytes, rel=0.15)
+
+
 @pytest.mark.parametrize("options", [{"method": "ac-gan"}, {"extra_steps": 2}, {"method": "gossip-gan"}])
 def test_methods_that_cannot_average_so_are_refused(options):
     with pytest.raises(ValueError, match=r'topology="hub" needs AC-GAN with a pipeline.*"ring"'):

@@ -10,6 +10,8 @@ from contextlib import suppress
 from statistics import fmean
 from typing import Any
 
+import torch
+
 from dance.base.interrupts import defer_interrupt
 from dance.distributed.recovery import Roster
 from dance.errors import PeerError
@@ -330,7 +332,10 @@ class GNode(Role):
         self._division.regroup()
         if summaries := {site: report.summary for site, report in reports.items() if report.summary}:
             numel = sum(parameter.numel() for parameter in self._discriminators.trained_parameters())
-            self.mailboxes.broadcast(average(summaries, self._division.weights, numel, self.progress.step))
+            mean = average(summaries, self._division.weights, numel, self.progress.step)
+            self.mailboxes.broadcast(mean)
+            for site in self.mailboxes.queues:
+                self._links.saved_in_next[site] += torch.float32.itemsize * numel - len(mean.weights)
         self._tuner.follow_noise(self.sectors)
 
     def _answer_hellos(self, messages: Mapping[int, protocol.SiteMessage]) -> None:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
@@ -74,6 +74,7 @@ class Links:
         self.rates = LinkRates(node)
         self.matcher = Matcher()
         self.tallies: dict[int, Tally] = defaultdict(Tally)
+        self.saved_in_next = Counter[int]()  # by peer, the bytes that a packet within its next message saves
         self._encoders: dict[int, Encoder] = {}
         self._sent_allowances: dict[Shape, Allowance] = {}
         self._channels: Channels | None = None
@@ -182,7 +183,7 @@ class Links:
             saved_tensor_nbytes = sum(leaf.tensor.nbytes for leaf in leaves[peer]) - sum(map(len, payloads))
             self._count.sent_messages += 1
             self._count.sent_bytes += len(message)
-            raw_nbytes = len(message) + saved_tensor_nbytes + saved_nbytes
+            raw_nbytes = len(message) + saved_tensor_nbytes + saved_nbytes + self.saved_in_next.pop(peer, 0)
             self._count.raw_sent_bytes += raw_nbytes
             note_sent("gossip" if is_gossip else "requests", peer, len(message), raw_nbytes)
             tally = self.tallies[peer]

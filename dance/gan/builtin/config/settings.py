@@ -112,8 +112,8 @@ class AcganConfig:
     sectors: bool = False
     """In the model parallel layout, use --sectors, and send no discriminators."""
     period: PositiveInt | None = None
-    """Rounds between two averages or gossips of the discriminators (H). By default it is every round, and
-    with --codec auto it suits the links."""
+    """Rounds between two averages or gossips of the discriminators (H). By default the hub averages in every
+    round, and the gossip of --topology suits the links under --codec auto."""
     feedback_weights: Weights = "mean"
     """How the hub weights the feedback of the D-Nodes (docs/train.md). All schemes but mean
     send every D-Node the same images."""

@@ -87,7 +87,9 @@ class Mean:
             seed = derive_seed(0, step=step, sender=self._links.node, key="discriminator", phase="change")
             packet = encode(weights.compute_change(parameters, self._shared), codec, seed=seed)
         self._change = decode(packet)
-        return Summary(pack_packet(packet), self.norm.summarize())
+        data = pack_packet(packet)
+        self._links.saved_in_next[MAIN_RANK] += self._change.nbytes - len(data)
+        return Summary(data, self.norm.summarize())
 
     def receive(self, mean: Summary) -> None:
         """Keeps ``mean`` until the script has ended its batch."""
