@@ -68,7 +68,8 @@ def _renew_shards(state: Any, model: nn.Module) -> Any:
 def _load(path: Path, parts: Parts) -> Leaves:
     if path.exists():
         for name, state in torch.load(path, weights_only=True).items():
-            parts[name].load_state_dict(state if name == "state" else _renew_shards(state, parts["model"]))
+            is_of_torch = name in ("model", "optimizer")
+            parts[name].load_state_dict(_renew_shards(state, parts["model"]) if is_of_torch else state)
     return list_leaves(_collect(parts))
 
 
