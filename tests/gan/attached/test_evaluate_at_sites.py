@@ -22,9 +22,9 @@ from dance.gan import attach
 from dance.gan.scores.at_sites.board import Board
 
 FLAT = nn.Flatten()
-METHODS = {
-    "auto": {},
-    "main site": {"main_has_data": True},
+METHODS = {  # An automatic lag would follow the machine's load, and two runs would differ.
+    "auto": {"pipeline": 0},
+    "main site": {"pipeline": 0, "main_has_data": True},
     "ac-gan": {"method": "ac-gan"},
     "pipeline": {"method": "ac-gan", "pipeline": 2},
     "pipeline with main site": {"method": "ac-gan", "pipeline": 1, "main_has_data": True},
