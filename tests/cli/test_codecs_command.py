@@ -76,7 +76,7 @@ def test_a_checkpoint_gives_its_tensors_without_running_its_code(is_zip: bool, t
     path = tmp_path / "last.ckpt"
     checkpoint = {"state_dict": {"w": torch.from_numpy(SIGNS)}, "args": argparse.Namespace(lr=0.1)}
     torch.save(checkpoint, path, _use_new_zipfile_serialization=is_zip)
-    if is_zip or torch.__version__ < "2.16":  # which no longer loads the old format safely
+    if is_zip or torch.__version__ < "2.16":  # its safe loader takes only zip files
         np.testing.assert_array_equal(read_floats([path]), SIGNS.ravel())
 
     checkpoint["more"] = [Settings(), tmp_path, np.float64(0.5), np.arange(3), defaultdict(list, loss=[1.0])]

@@ -89,9 +89,8 @@ class Painting(nn.Module):
         self._find_fit = fits.__getitem__  # `attach` would refuse a dict that changes at a site
 
     def forward(self, noise: Tensor, nodes: Tensor, *labels: Tensor) -> Tensor:
-        numbers, counts = (
-            each.tolist() for each in torch.unique_consecutive(nodes.cpu(), return_counts=True)
-        )
+        runs = torch.unique_consecutive(nodes.cpu(), return_counts=True)
+        numbers, counts = map(Tensor.tolist, runs)
         batches = zip(*(torch.split(tensor, counts) for tensor in (noise, *labels)), strict=True)
         return torch.cat([self._paint(node, *batch) for node, batch in zip(numbers, batches, strict=True)])
 
