@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import pickle
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -18,7 +20,7 @@ from torch.nn.parallel import DistributedDataParallel
 import dance
 import dance.distributed as dd
 from dance.bandwidth import LinkEstimate
-from dance.distributed.groups.meters import observe_delivery
+from dance.distributed.groups import meters
 from dance.local_sgd import LocalSGD
 from dance.policy import Auto, CallLog, PerLayer, Policy, Schedule, Send
 from dance.policy.base import ask
@@ -69,23 +71,35 @@ def _reduce(policy: Any, count: int, **options: Any) -> list[str]:
     return used
 
 
+@contextmanager
+def _time_deliveries(mbps: float) -> Iterator[None]:
+    """Gives this rank's deliveries the times of a link of ``mbps``, in place of those of the machine."""
+    take_deliveries = meters.take_deliveries
+
+    def take_retimed(group: dist.ProcessGroup) -> list[tuple[int, int, float]]:
+        return [(sender, nbytes, 8e-6 * nbytes / mbps) for sender, nbytes, _ in take_deliveries(group)]
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(meters, "take_deliveries", take_retimed)
+        yield
+
+
 def _follow_the_slower_rank(rank: int) -> dict[str, Any]:
     group = dist.new_group()
     rule = ByRate()
-    used = _reduce(rule, 6, group=group)
-    for _ in range(20):
-        if rank == 1:  # only this rank's meter sees 0.008 Mbit/s
-            for _ in range(24):
-                observe_delivery(group, 0, 1000, 1.0)
-        used += _reduce(rule, 2, group=group)
-    return {
-        "used": used,
-        "own_mbps": dd.links(group)[1 - rank].rate_mbps,
-        "seen": [(send.kind, send.round, send.rate_mbps) for send in rule.sends],
-        "readings": rule.readings,
-        "report": dd.report(group),
-        "stats": dd.stats(group),
-    }
+    with _time_deliveries(100.0):
+        used = _reduce(rule, 6, group=group)
+        dd.links(group)  # takes the last deliveries at this rate
+    with _time_deliveries(0.008 if rank == 1 else 100.0):
+        used += _reduce(rule, 64, group=group)
+        return {
+            "used": used,
+            "own_mbps": dd.links(group)[1 - rank].rate_mbps,
+            "seen": [(send.kind, send.round, send.rate_mbps) for send in rule.sends],
+            "readings": rule.readings,
+            "report": dd.report(group),
+            "stats": dd.stats(group),
+        }
 
 
 def _resume(rank: int) -> list[str]:
@@ -175,7 +189,7 @@ def test_ranks_whose_meters_differ_see_the_same_steps_and_link() -> None:
     fast, slow = _results("_follow_the_slower_rank")
     assert slow["own_mbps"] < 0.5 < fast["own_mbps"]
     assert (fast["seen"], fast["used"], fast["readings"]) == (slow["seen"], slow["used"], slow["readings"])
-    assert [(kind, step) for kind, step, _ in fast["seen"]] == [("all_reduce", n) for n in range(1, 47)]
+    assert [(kind, step) for kind, step, _ in fast["seen"]] == [("all_reduce", n) for n in range(1, 71)]
     assert [fast["used"][step] for step in (0, 5, -1)] == ["sign", "int8", "sign"]
     assert fast["readings"][-1].rate_mbps == pytest.approx(0.008)
 
@@ -184,13 +198,13 @@ def test_ranks_whose_meters_differ_see_the_same_steps_and_link() -> None:
 def test_the_report_says_what_was_measured_chosen_and_saved() -> None:
     _, slow = _results("_follow_the_slower_rank")
     text, used, stats = slow["report"], slow["used"], slow["stats"]
-    assert text.startswith("Rank 1 of 2 has made 46 calls in ")
+    assert text.startswith("Rank 1 of 2 has made 70 calls in ")
     assert "Measured:\n  from rank 0: " in text
     assert f"{slow['own_mbps']:.3g} Mbit/s" in text
     assert f"  sign:block=256: {used.count('sign')} calls\n" in text
     last_change = len(used) - used[::-1].index("int8") + 1
     assert f"  ByRate, from its call {last_change}: sign:block=256 for all_reduce\nSaved:" in text
-    raw_nbytes = 46 * 4 * NUMEL
+    raw_nbytes = 70 * 4 * NUMEL
     assert f"  {1 - stats['bytes_sent'] / raw_nbytes:.1%}: sent " in text
     assert f" in place of {raw_nbytes / 1e6:.2f} MB" in text
 
