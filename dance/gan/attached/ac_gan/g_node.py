@@ -268,11 +268,13 @@ class GNode(Role):
     def _list_attendees(self, step: int, sites: Collection[int], due: Mapping[int, Flight]) -> Attendees:
         sampled_sites = [site for site, flight in due.items() if flight.has_samples]
         expected_sites = sampled_sites if self._is_in_epoch(step) else self._flights.list_training_sites()
+        timely_sites = [site for site in sites if due[site].step >= step]
         return Attendees(
             weights=self._division.weights,
             loader_lengths=self._epochs.loader_lengths,
             expected_sites=expected_sites if self.options.extra_steps else (),
-            timely_sites=[site for site in sites if due[site].step >= step],
+            timely_sites=timely_sites,
+            training_sites=[site for site in timely_sites if site in sampled_sites],
             held_sites=self._questions.held_sites,
             period=self._flights.period,
         )

@@ -46,6 +46,7 @@ class Attendees:
     loader_lengths: Mapping[int, int]
     expected_sites: Collection[int]  # whose share of an update is kept for their next feedback
     timely_sites: Collection[int]  # whose reports are of this round's step
+    training_sites: Collection[int]  # those of them that have had a batch
     held_sites: Collection[int]  # that have missed a part of an update, so that only their feedback counts
     period: int  # as in `Flights`
 
@@ -80,6 +81,7 @@ class LookAheadGenerator:
         self._leftovers: dict[int, protocol.Leftover] = {}
         self._last_calls: dict[int, protocol.Call] = {}
         self._last_steps: dict[int, protocol.Step] = {}
+        self._passed_sites: set[int] = set()  # that have trained during the last update, without asking for it
 
     def admit_main(self) -> None:
         """Notes that this process also runs the script's steps, between the passes."""
@@ -238,10 +240,20 @@ class LookAheadGenerator:
             return self._backward.run(site_weights, late_sites)
 
     def execute_earliest(self, heads: Mapping[int, protocol.Update], attendees: Attendees) -> Collection[int]:
-        """Executes those of the sites' next updates that come first in a step, and returns their sites."""
+        """Executes those of the sites' next updates that come first in a step, and returns their sites.
+
+        Sites may step the generator in different batches, as a script with its own counter does after a
+        return. One that has let the last update pass only catches up on it, and its feedback joins the next.
+        """
         for site in heads:
             self._leftovers.pop(site, None)
+        if heads.keys() <= self._passed_sites:
+            for site, update in heads.items():
+                self.hold(site, update)
+            self._passed_sites -= protocol.narrow(heads, protocol.Step).keys()
+            return heads
         if gradients := protocol.narrow(heads, protocol.Gradients):
+            self._passed_sites = set(attendees.training_sites) - gradients.keys()
             is_finite = self.backpropagate(gradients, attendees.weights, attendees.expected_sites)
             self._has_overflowed = not is_finite
             # If rank 0 is a site, all skip the step as under DDP. One that has overflowed sends no outputs.
