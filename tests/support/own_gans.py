@@ -24,6 +24,7 @@ class Plain:
     """In place of `attach`, for the script as it was."""
 
     is_main, rank, epoch = True, 0, 0
+    main_passes_loader = True
 
     def __init__(self, *_, **__):
         pass
@@ -51,8 +52,13 @@ def mlp(*widths, norm=nn.Identity):
     return nn.Sequential(*(each for layers in hidden for each in layers), nn.Linear(*widths[-2:]))
 
 
+def choose_loader(gan, loader):
+    """Rank 0 is a server, unless a test has set ``main_passes_loader``."""
+    return None if gan.is_main and not getattr(gan, "main_passes_loader", False) else loader
+
+
 def epochs(gan, loader, step, after=lambda: None):
-    loader = None if gan.is_main and not isinstance(gan, Plain) else loader
+    loader = choose_loader(gan, loader)
     for _ in range(gan.epoch, EPOCHS):
         for number, (real, labels) in enumerate(gan.batches(loader)):
             step(number, real, labels)
@@ -248,9 +254,7 @@ def two_discriminators(attach, dtype=torch.float64):
     g_adam, *d_adams = adams(g, *d)
     gan = attach(g, [*d], g_adam, d_adams)
     endless = (torch.randn(BATCH, 6, dtype=dtype) for _ in iter(int, 1))
-    for number, real in enumerate(
-        gan.batches(None if gan.is_main and not isinstance(gan, Plain) else endless)
-    ):
+    for number, real in enumerate(gan.batches(choose_loader(gan, endless))):
         fake = g(torch.randn(BATCH, 4, dtype=dtype))
         for each, adam in zip(d, d_adams, strict=True):
             descend(adam, d_loss(each(real), each(fake.detach())))

@@ -52,7 +52,6 @@ from dance.gan.attached.base.codecs import Setting
 from dance.gan.attached.base.graphs import Graphs
 from dance.gan.attached.base.model_set import ModelSet
 from dance.gan.attached.base.rules import BatchNormSetting, Layout, Options, Rule
-from dance.gan.attached.base.sector_marks import SectorKind
 from dance.gan.attached.builder import RoleBuilder
 from dance.gan.attached.cluster.groups import runs_alone
 from dance.gan.attached.gan import AttachedGan
@@ -85,7 +84,6 @@ def attach(
     share_data: bool = False,
     checkpoints: str | os.PathLike[str] | None = None,
     extra_steps: int = 0,
-    sectors: SectorKind | None = None,
     batch_norm: BatchNormSetting | Literal["all-nodes"] = "auto",
     without: Rule | Collection[Rule] = (),
     min_nodes: int | None = None,
@@ -148,9 +146,6 @@ def attach(
             minutes, and when the script fails or is stopped. A run resumes from it, at `AttachedGan.epoch`.
         extra_steps: The most steps that the hub takes without a slow site. In the data parallel layout,
             the most batches that a site adds to the epoch's while a round waits. Results depend on timing.
-        sectors: The sectors of `AttachedGan.randn`, for a script that loads its own checkpoint: "halves" if
-            that was trained with version 0.5, and otherwise "directions". By default the optimizers tell, or
-            a warning says that they cannot. ``checkpoints`` and `AttachedGan.load_state_dict` keep their own.
         batch_norm: Whose batches a BatchNorm sees. "all-nodes", or its alias "all-sites": those of all sites.
             "exact": the same without the delay of offsets, for "synchronous" only. "local": the layer stays
             as it is. "auto" is "all-nodes", but spares discriminators that step by themselves; with plain
@@ -212,7 +207,6 @@ def attach(
         main_has_data=bool(main_has_data) or spec.layout == "data-parallel",
         extra_steps=extra_steps,
         min_nodes=choose_min_nodes(min_nodes, "min_sites", min_sites),
-        sectors=sectors,
         recompute=recompute,
         patience_s=patience_s,
         fill_links=fill_links,

@@ -69,7 +69,7 @@ class RoleBuilder:
             )
             self.link = exchange.EmulatedLink(parse_links(links, num_ranks), self.rank)
         self._constants = ConstantBuffers(discriminators)
-        self._marked_sectors = take_mark(self.models.optimizers)
+        self._is_halved = take_mark(self.models.optimizers)
         self._settings = describe_settings(options, self.models)
         self._discriminator_backup: State | None = None
         self._progress = Progress()
@@ -156,7 +156,7 @@ class RoleBuilder:
             exact_nodes=[] if self.checkpoints is None else self.checkpoints.exact_nodes,
             g_steps=self.generators.count_steps(),
             d_steps=d_steps,
-            sectors=self.options.sectors or self._marked_sectors,
+            is_halved=self._is_halved,
             main_has_data=self._main_has_data,
         )
 
@@ -168,8 +168,7 @@ class RoleBuilder:
         if not role.has_joined:
             role.progress.epoch = start.position.epoch
             role.progress.step = start.position.step
-            role.sectors.is_halved = start.sectors == "halves"
-            role.sectors.is_guessed = start.sectors is None
+            role.sectors.is_halved = start.is_halved
             self.resumed_batches = start.position.batch
         if not self.is_alone:
             mark_optimizers(self.models.optimizers, role.sectors)

@@ -64,8 +64,7 @@ class AttachedGan:
         self._inputs: object = None
         self._weight = weight
         self._is_served = builder.options.is_model_parallel
-        self._is_main = self.rank == MAIN_RANK
-        self._has_peers_as_main = self._is_main and not builder.is_alone
+        self._has_peers_as_main = self.rank == MAIN_RANK and not builder.is_alone
         self._attendance = Attendance() if builder.cluster is None else builder.cluster.attendance
         self._is_closed = False
         self._has_served = role.has_joined
@@ -174,11 +173,7 @@ class AttachedGan:
                 "so code under `if gan.is_main:` would run nowhere. Move it after the loop over gan.batches, "
                 f"or into a hook of g_optimizer's step; or {GIVE_MAIN_DATA}"
             )
-        return self._is_main
-
-    @is_main.setter
-    def is_main(self, value: bool) -> None:
-        self._is_main = value
+        return self.rank == MAIN_RANK
 
     @property
     def has_data(self) -> bool:
@@ -495,7 +490,7 @@ class AttachedGan:
         if self._has_peers_as_main and self._steps.report is None:
             self._steps.report = Report(self._role)
         self._attendance.begin(self.step)
-        may_serve = self._is_main and not self._is_served
+        may_serve = self.rank == MAIN_RANK and not self._is_served
         if loader is None:
             loader = ()
         elif length == 0 and self._role.takes_data and not (may_serve and isinstance(loader, (list, tuple))):

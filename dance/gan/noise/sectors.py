@@ -6,7 +6,6 @@ their probabilities are the sites' shares, so the finished generator is sampled 
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from typing import Any, TypedDict
@@ -53,8 +52,6 @@ class Sectors:
         """Whether this rank has drawn from a sector, or knows that a site has."""
         self.is_halved = is_halved
         """Whether the sectors are halves, on which the weights depend; discriminators are then not shared."""
-        self.is_guessed = False
-        """Whether the networks may have been trained with the other sectors, and no warning has said so."""
         self.shapes = NoiseShapes()
 
     def set_weights(self, weights: Mapping[int, float]) -> None:
@@ -78,8 +75,6 @@ class Sectors:
                 "and call torch.view_as_complex"
             )
         self.is_used = True
-        if self.is_guessed:
-            self._warn_about_guess()
         num_samples = self.shapes.count_samples(noise.shape)
         generator = self._make_generator(options.get("generator"))
         rows = torch.randn(noise.numel(), generator=generator, dtype=torch.float64, device="cpu")
@@ -90,17 +85,6 @@ class Sectors:
         host_noise = rows.view(noise.shape).to(noise.dtype)
         noise.detach().copy_(upload_tensor(host_noise, noise.device))
         return noise
-
-    def _warn_about_guess(self) -> None:
-        """Warns once, at the first site."""
-        self.is_guessed = False
-        if self.rank == min(self.weights) and not self.is_halved:
-            warnings.warn(
-                "attach: the optimizers were trained before, but do not tell with which sectors of noise. "
-                'gan.randn takes those of dance 0.6 and later; pass sectors="directions" to confirm that, '
-                'or sectors="halves" if the networks were trained with gan.randn of dance 0.5',
-                stacklevel=4,
-            )
 
     def _make_generator(self, source: torch.Generator | None) -> torch.Generator:
         """Returns a generator that follows the script's seed, and differs between ranks with equal seeds."""
@@ -131,4 +115,3 @@ class Sectors:
         self.without = frozenset(state["without"])
         self.unlike_sites = list(state["unlike_sites"])
         self.labels = LabelCounts(**state["labels"])
-        self.is_guessed = False

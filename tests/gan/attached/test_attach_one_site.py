@@ -140,7 +140,7 @@ def test_the_generator_of_a_second_attach_does_not_train_in_the_loop_of_the_firs
 def test_a_script_that_is_started_alone_trains_as_before(layout):
     def alone(*given):
         gan = attach(*given, layout=layout)
-        gan.is_main = False  # so that the script passes its loader
+        gan.main_passes_loader = True
         return gan
 
     for ours, plain in zip(seeded(own_gans.dcgan, alone), seeded(own_gans.dcgan, Plain), strict=True):

@@ -213,7 +213,7 @@ def test_a_step_takes_one_round_for_each_optimizer_whatever_it_discards_or_accum
 def run_scripts_compressed(rank, _world):
     def attach_with_data(*arguments):
         gan = attach(*arguments, method="synchronous", codec="lowrank:bits=1")
-        gan.is_main = False  # or the scripts would give rank 0 no loader
+        gan.main_passes_loader = True
         return gan
 
     results = {}

@@ -19,7 +19,6 @@ from dance.batch_norm.finding import is_batch_norm, is_scripted_norm
 from dance.gan.attached.base.model_set import ModelSet, list_head_norms
 from dance.gan.attached.base.role import USE_DATA_PARALLEL
 from dance.gan.attached.base.rules import DEFAULT_GOSSIP_EVERY, BatchNormSetting, Options, Rule
-from dance.gan.attached.base.sector_marks import SectorKind
 
 _ARGUMENT_ORDER = "the order is attach(generator, discriminator, g_optimizer, d_optimizer)"
 
@@ -189,7 +188,6 @@ class _Arguments(TypedDict):
     min_nodes: PositiveInt
     extra_steps: Count
     patience_s: Positive | None
-    sectors: SectorKind | None
     share_data: bool  # a text such as "no" must not count as consent
 
 

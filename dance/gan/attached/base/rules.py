@@ -16,10 +16,10 @@ from typing import Literal, cast
 from dance.codecs import Like
 from dance.gan.attached.base.codecs import Codecs
 from dance.gan.attached.base.graphs import Graphs
-from dance.gan.attached.base.sector_marks import SectorKind
 from dance.gan.noise.sectors import Sectors
 
 type Layout = Literal["model-parallel", "data-parallel"]
+type SectorKind = Literal["directions", "halves"]
 type Pipeline = int | Literal["auto"] | None
 # "all-sites" is the argument "all-nodes", spelled as checkpoints store it.
 type BatchNormSetting = Literal["auto", "all-sites", "exact", "local"]
@@ -57,7 +57,6 @@ class Options:
     main_has_data: bool = False  # as far as `attach` knows; always when data parallel, and when alone
     extra_steps: int = 0
     min_nodes: int = 1
-    sectors: SectorKind | None = None
     recompute: bool = False
     patience_s: float | None = None
     fill_links: bool = False

@@ -1,23 +1,21 @@
-"""Tells a script that resumes by itself which sectors its networks were trained with.
+"""Keeps the halved sectors of a script that resumes by itself, since its networks depend on them.
 
-dance's own states record that. A script that saves only networks and optimizers gets a *sector mark*: an
-entry in the first parameter group of each optimizer's ``state_dict``, which ``load_state_dict`` brings back.
-Versions 0.5 and 0.6 wrote none, and differ in their sectors, so for their optimizers the script must tell.
+dance's own states record the sectors. A script that saves only networks and optimizers gets a *sector mark*:
+an entry in the first parameter group of each optimizer's ``state_dict``, which ``load_state_dict`` brings back.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Any, Literal, cast
+from collections.abc import Iterable, Sequence
+from typing import Any
 from weakref import WeakKeyDictionary
 
 from torch.optim.optimizer import Optimizer, StateDict
 
 from dance.gan.noise.sectors import Sectors
 
-type SectorKind = Literal["directions", "halves"]
-
 _KEY = "dance_sectors"
+_HALVES = "halves"
 _SECTORS: WeakKeyDictionary[Optimizer, Sectors] = WeakKeyDictionary()  # of the latest run of each
 
 
@@ -36,17 +34,11 @@ def take_words(group: dict[str, Any], key: str) -> list[str]:
     return entry.split() if isinstance(entry, str) else list(entry)
 
 
-def take_mark(optimizers: Iterable[Optimizer]) -> SectorKind | None:
-    """Returns the kind of sectors that ``optimizers`` were trained with, and removes their loaded marks."""
-    kind: SectorKind | None = None
-    for optimizer in optimizers:
-        # In the group it would pass for a hyperparameter.
-        loaded_kinds = take_words(optimizer.param_groups[0], _KEY)
-        if optimizer in _SECTORS:
-            kind = kind or _get_kind(optimizer)
-        if loaded_kinds:
-            kind = cast(SectorKind, loaded_kinds[0])
-    return kind
+def take_mark(optimizers: Sequence[Optimizer]) -> bool:
+    """Returns whether ``optimizers`` were trained with halves, and removes their loaded marks."""
+    # In the group a mark would pass for a hyperparameter.
+    marks = [take_words(optimizer.param_groups[0], _KEY) for optimizer in optimizers]
+    return [_HALVES] in marks or any(map(_has_halves, optimizers))
 
 
 def mark_optimizers(optimizers: Iterable[Optimizer], sectors: Sectors) -> None:
@@ -63,10 +55,10 @@ def drop_mark(state: StateDict) -> StateDict:
     return state
 
 
-def _get_kind(optimizer: Optimizer) -> SectorKind:
-    return "halves" if _SECTORS[optimizer].is_halved else "directions"
+def _has_halves(optimizer: Optimizer) -> bool:
+    return optimizer in _SECTORS and _SECTORS[optimizer].is_halved  # a copy of it may have the hook too
 
 
 def _add_mark(optimizer: Optimizer, state: StateDict) -> None:
-    if optimizer in _SECTORS:  # a copy of the optimizer may have the hook too
-        put_words(state["param_groups"][0], _KEY, [_get_kind(optimizer)])
+    if _has_halves(optimizer):
+        put_words(state["param_groups"][0], _KEY, [_HALVES])

@@ -22,7 +22,6 @@ from dance.gan.attached.base.constant_buffers import ConstantBuffers
 from dance.gan.attached.base.model_set import ModelSet
 from dance.gan.attached.base.role import LOG, MAIN_RANK, Position, Progress
 from dance.gan.attached.base.rules import Options
-from dance.gan.attached.base.sector_marks import SectorKind
 from dance.gan.attached.cluster.donation import donate_networks, donate_optimizers
 from dance.gan.attached.cluster.groups import Cluster
 from dance.gan.attached.cluster.recovery import is_overtaken
@@ -57,7 +56,7 @@ class Status:
     # The steps of the generator's and the discriminator's optimizers reveal a checkpoint of the script's own.
     g_steps: int
     d_steps: int
-    sectors: SectorKind | None  # if the script or the mark of its optimizers tells
+    is_halved: bool  # whether the mark of its optimizers names halves as its sectors
     main_has_data: bool  # if the script or the checkpoint tells
 
     @property
@@ -71,14 +70,11 @@ class Status:
 
 @dataclass(frozen=True)
 class Start:
-    """The position at which all ranks continue, and whether they resume there bit for bit.
-
-    ``sectors`` is None if the networks were trained before, and no rank knows with which.
-    """
+    """The position at which all ranks continue, whether they resume there bit for bit, and their sectors."""
 
     position: Position
     is_exact: bool
-    sectors: SectorKind | None = "directions"
+    is_halved: bool = False
 
 
 def agree_on_start(setup: RankSetup, status: Status, settings: Mapping[str, object]) -> Start:
@@ -143,17 +139,8 @@ def _choose_start(statuses: Mapping[int, Status]) -> Start:
     is_one_point = len({(position.epoch, position.step) for position in positions}) == 1
     has_same_nodes = all(status.exact_nodes == list(statuses) for status in statuses.values())
     position = max(positions, key=Position.sort_key)
-    return Start(position, is_exact=is_one_point and has_same_nodes, sectors=_choose_sectors(statuses))
-
-
-def _choose_sectors(statuses: Mapping[int, Status]) -> SectorKind | None:
-    """Returns the sectors of the most trained rank that knows its own."""
-    for status in sorted(statuses.values(), key=lambda status: status.generator_age, reverse=True):
-        if status.sectors is not None:
-            return status.sectors
-    has_checkpoint = any(status.position.step > 0 for status in statuses.values())  # which has the sectors
-    was_trained = any(status.g_steps > 0 for status in statuses.values())
-    return None if was_trained and not has_checkpoint else "directions"
+    is_halved = any(status.is_halved for status in statuses.values())
+    return Start(position, is_exact=is_one_point and has_same_nodes, is_halved=is_halved)
 
 
 def _share_networks(setup: RankSetup, group: Group, statuses: Mapping[int, Status]) -> None:

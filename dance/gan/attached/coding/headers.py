@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import lru_cache
-from typing import NamedTuple, TypedDict
+from typing import NamedTuple, NotRequired, TypedDict
 
 import torch
 from torch import Tensor
@@ -17,12 +17,7 @@ _NAMES_BY_DTYPE = {dtype: name for name, dtype in DTYPES.items()}
 _MIN_IMAGE_DIMENSIONS = 4  # batch, channel, height and width
 
 
-class _Notes(TypedDict, total=False):
-    kind: str
-    error: float  # the root mean square, if the sender has measured it
-
-
-class Header(_Notes):
+class Header(TypedDict):
     """The description that a receiver needs beside the bytes of a tensor, in JSON values."""
 
     dtype: str
@@ -30,6 +25,8 @@ class Header(_Notes):
     order: list[int]  # of the dimensions in memory, which selects the kernels of convolutions
     on_cpu: bool
     form: str
+    kind: NotRequired[str]
+    error: NotRequired[float]  # the root mean square, if the sender has measured it
 
 
 class Encoding(NamedTuple):
