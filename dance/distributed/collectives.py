@@ -34,6 +34,7 @@ def all_reduce(
     seed: int | None = None,
     nonfinite: str = "raise",
     hierarchical: bool = True,
+    config: None = None,
 ) -> Work | None:
     """Reduces ``tensor`` over all ranks in place; all ranks end with identical bits.
 
@@ -66,6 +67,7 @@ def all_reduce(
             infinity count as zeros.
         hierarchical: Reduce exactly within each site, and compress only between sites. Unless ``group`` names
             them, sites are the machines of torchrun. False treats all links alike.
+        config: Must be None. PyTorch's settings for one call of a backend do not apply to dance's messages.
 
     Returns:
         A `Work` if ``async_op`` is set, otherwise None.
@@ -79,7 +81,7 @@ def all_reduce(
         >>> import dance.distributed as dd
         >>> dd.all_reduce(grad, dist.ReduceOp.AVG, codec="int8")
     """
-    call = Call(group, async_op, feedback, min_bytes, seed, nonfinite, hierarchical)
+    call = Call(group, async_op, feedback, min_bytes, seed, nonfinite, hierarchical, config)
     if call.is_known([tensor], [key], "all_reduce", op, codec):
         return call.repeat()
     check_tensors("all_reduce", tensor)
@@ -101,6 +103,7 @@ def all_reduce_coalesced(
     seed: int | None = None,
     nonfinite: str = "raise",
     hierarchical: bool = True,
+    config: None = None,
 ) -> Work | None:
     """Reduces several tensors in the same messages. Options, result and errors are those of `all_reduce`.
 
@@ -118,7 +121,7 @@ def all_reduce_coalesced(
     """
     codecs: list[CodecLike] = list(codec) if isinstance(codec, (list, tuple)) else [codec] * len(tensors)
     names = [None] * len(tensors) if keys is None else keys
-    call = Call(group, async_op, feedback, min_bytes, seed, nonfinite, hierarchical)
+    call = Call(group, async_op, feedback, min_bytes, seed, nonfinite, hierarchical, config)
     if call.is_known(tensors, names, "all_reduce_coalesced", op, *codecs):
         return call.repeat()
     if not tensors or len(codecs) != len(tensors):
@@ -151,6 +154,7 @@ def reduce_scatter_tensor(
     seed: int | None = None,
     nonfinite: str = "raise",
     hierarchical: bool = True,
+    config: None = None,
 ) -> Work | None:
     """Reduces a tensor and scatters equal shards. Options, result and errors are those of `all_reduce`.
 
@@ -161,7 +165,7 @@ def reduce_scatter_tensor(
     Example:
         >>> dd.reduce_scatter_tensor(shard, grad, codec="int8")
     """
-    call = Call(group, async_op, feedback, min_bytes, seed, nonfinite, hierarchical)
+    call = Call(group, async_op, feedback, min_bytes, seed, nonfinite, hierarchical, config)
     if call.is_known([input, output], [key], "reduce_scatter", op, codec):
         return call.repeat()
     check_tensors("reduce_scatter_tensor", output, input)

@@ -33,6 +33,7 @@ def all_gather_into_tensor(
     seed: int | None = None,
     nonfinite: str = "raise",
     hierarchical: bool = True,
+    config: None = None,
 ) -> Work | None:
     """Concatenates the inputs of all ranks. Options, result and errors are those of `all_gather`.
 
@@ -47,7 +48,7 @@ def all_gather_into_tensor(
     if output is None or input is None or output_tensor is not None or input_tensor is not None:
         output = _pick_alias(name, output=output, output_tensor=output_tensor)
         input = _pick_alias(name, input=input, input_tensor=input_tensor)
-    call = Call(group, async_op, feedback, min_bytes, seed, nonfinite, hierarchical)
+    call = Call(group, async_op, feedback, min_bytes, seed, nonfinite, hierarchical, config)
     if call.is_known([input, output], [key], name, codec):
         return call.repeat()
     check_tensors(name, output, input)
@@ -82,6 +83,7 @@ def all_gather(
     seed: int | None = None,
     nonfinite: str = "raise",
     hierarchical: bool = True,
+    config: None = None,
 ) -> Work | None:
     """Gathers a tensor from each rank. Other options, the result and errors are those of `all_reduce`.
 
@@ -98,7 +100,7 @@ def all_gather(
     Example:
         >>> dd.all_gather([torch.empty_like(x) for _ in range(world)], x, codec="int8")
     """
-    call = Call(group, async_op, feedback, min_bytes, seed, nonfinite, hierarchical)
+    call = Call(group, async_op, feedback, min_bytes, seed, nonfinite, hierarchical, config)
     if call.is_known([tensor, *tensor_list], [key], "all_gather", codec):
         return call.repeat()
     check_tensors("all_gather", tensor, *tensor_list)
@@ -127,6 +129,7 @@ def broadcast(
     seed: int | None = None,
     nonfinite: str = "raise",
     hierarchical: bool = True,
+    config: None = None,
 ) -> Work | None:
     """Sends a tensor from one rank to all. Options, result and errors are those of `all_gather`.
 
@@ -138,7 +141,7 @@ def broadcast(
     Example:
         >>> dd.broadcast(weights, src=0, codec="bf16")
     """
-    call = Call(group, async_op, feedback, min_bytes, seed, nonfinite, hierarchical)
+    call = Call(group, async_op, feedback, min_bytes, seed, nonfinite, hierarchical, config)
     if call.is_known([tensor], [key], "broadcast", src, group_src, codec):
         return call.repeat()
     check_tensors("broadcast", tensor)

@@ -29,6 +29,7 @@ def all_to_all_single(
     min_bytes: int = MIN_BYTES,
     seed: int | None = None,
     nonfinite: str = "raise",
+    config: None = None,
 ) -> Work | None:
     """Sends part r of ``input`` to rank r. Options, result and errors are those of `all_gather`.
 
@@ -57,7 +58,7 @@ def all_to_all_single(
             )
         if codec is None:
             codec = NONE
-    call = Call(group, async_op, None, min_bytes, seed, nonfinite, hierarchical=False)
+    call = Call(group, async_op, None, min_bytes, seed, nonfinite, hierarchical=False, config=config)
     if call.is_known([input, output], [None], "all_to_all", input_sizes, output_sizes, codec):
         return call.repeat()
     check_tensors("all_to_all_single", output, input)

@@ -115,6 +115,9 @@ def _as_torch(rank: int) -> list[str]:
     for name, values in calls.items():
         theirs = getattr(dist, name)
         names = list(inspect.signature(theirs).parameters)
+        inspect.signature(getattr(dd, name)).bind(**dict.fromkeys(names))
+        with pytest.raises(ValueError, match=r"got 'fast'; leave it out, or make this call with torch\."):
+            getattr(dd, name)(*values, group, config="fast")
         results = []
         for collective, by_name in ((theirs, False), (getattr(dd, name), False), (getattr(dd, name), True)):
             given = [*deepcopy(values), group, True]

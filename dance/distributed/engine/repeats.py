@@ -63,6 +63,7 @@ class Call:
     seed: int | None
     nonfinite: str
     hierarchical: bool
+    config: object = None
     tensors: Sequence[torch.Tensor] = ()
     state: Any = None
     _signature: Hashable = None
@@ -70,6 +71,11 @@ class Call:
 
     def is_known(self, tensors: Sequence[torch.Tensor], keys: Sequence[Any], *arguments: object) -> bool:
         """Looks the call up by its ``tensors``, inputs first, their ``keys``, and all other arguments."""
+        if self.config is not None:
+            raise ValueError(
+                f"dance.distributed: expected config=None, got {self.config!r}; leave it out, or make this "
+                "call with torch.distributed"
+            )
         if is_profiling() or not (self.group is None or isinstance(self.group, dist.ProcessGroup)):
             return False
         self.tensors = tensors
