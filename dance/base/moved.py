@@ -70,7 +70,8 @@ MOVED_CLASSES = (
     ("data.picture", "data.common.picture", "Fit"),
     ("data.sources", "data.sets.sources", "Available Source"),
     # Settings and results of GANs
-    ("gan.attached.blended_norms", "gan.attached.ac_gan.sharing.blended_norms", "BlendedNorms _BlendedCall"),
+    ("gan.attached.blended_norms", "gan.attached.ac_gan.sharing.blended_norms", "BlendedNorms"),
+    ("gan.attached.blended_norms", "batch_norm.blended", "_BlendedCall"),
     ("gan.attached.builder", "gan.attached.saving.migration", "_warn_untrained=ignore_call"),
     ("gan.attached.evaluation.scores", "gan.scores.at_sites.table", "Scores SiteScores"),
     ("gan.attached.sectors", "gan.noise.sectors", "Sectors"),

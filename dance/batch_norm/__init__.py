@@ -41,7 +41,7 @@ Limits:
 In reading order: `function` (the passes), `offset` (one pair), `names`, `order` and `places` (which call is
 which), `loss_scale`, `stub` and `transforms` (how a call arrives), `layer`, `summary` (the layout of a
 round), `agreement`, `all_sites` (the interface), `finding`, `heads`, `conditions` and `migration`.
-`per_sample` is another rule, for discriminators that step by themselves.
+`per_sample` and `blended` are other rules, for discriminators that step by themselves.
 """
 
 from dance.batch_norm.all_sites import AllSitesNorm, NormState

@@ -16,7 +16,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Protocol, runtime_checkable
 
 import torch
 from torch import Tensor
@@ -26,6 +26,15 @@ _LOG = logging.getLogger("dance.distributed")
 # The keys of the notes, which list paths. They are tuples, which no checkpoint library flattens.
 _OWN_DTYPES = "dance_own_dtypes"
 _OWN_LAYOUTS = "dance_own_layouts"
+
+
+@runtime_checkable
+class Stateful(Protocol):
+    """An object of the script that can be saved, such as a scheduler. Its state may have any type."""
+
+    def state_dict(self) -> Any: ...
+
+    def load_state_dict(self, state: Any, /) -> object: ...
 
 
 @dataclass(frozen=True)

@@ -14,7 +14,7 @@ from torch.autograd import forward_ad, functional
 from torch.nn import functional as F  # noqa: N812
 
 from dance.batch_norm import AllSitesNorm
-from dance.gan.attached.ac_gan.sharing.blended_norms import normalize_blended
+from dance.batch_norm.blended import normalize_blended
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning")
 BATCH = torch.randn(6, 3, dtype=torch.float64, generator=torch.Generator().manual_seed(0))

@@ -41,7 +41,6 @@ with needed_by(__name__):
     from dance.distributed.groups.store_logging import without_store_logging as without_store_logging
     from dance.distributed.members.connection import Meeting as Meeting
     from dance.distributed.members.connection import Notes as Notes
-    from dance.distributed.members.connection import NoteStore as NoteStore
     from dance.distributed.members.connection import listens as listens
     from dance.distributed.members.interface import agree_on_interface as agree_on_interface
     from dance.distributed.members.machine import Machine as Machine

@@ -7,7 +7,6 @@ import uuid
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import timedelta
-from typing import Protocol
 
 from dance.distributed.groups.backends import read_appended
 from dance.distributed.groups.sockets import keep_alive
@@ -80,17 +79,6 @@ class Meeting:
     def __str__(self) -> str:
         root = self.root
         return f"the store at {root.host}:{root.port}" if isinstance(root, TCPStore) else "the store"
-
-
-class NoteStore(Protocol):
-    """`Notes`, or another store in their place. The methods raise RuntimeError if the store is gone."""
-
-    def set(self, key: str, text: str | bytes) -> None: ...
-
-    def take(self, key: str) -> bytes | None:
-        """Empties a key and returns its bytes; None if it had none."""
-
-    def get_all(self, keys: Sequence[str]) -> list[str] | None: ...
 
 
 class Notes:

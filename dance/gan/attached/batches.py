@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import suppress
 
-from dance.distributed.members import Members, NoteStore
+from dance.distributed.members import Members, Notes
 from dance.errors import PeerError
 
 _UNSIZED = "unsized"
@@ -67,7 +67,7 @@ class Batches[T](Iterator[T]):
 class LoaderLengths:
     """The lengths of all ranks' loaders."""
 
-    def __init__(self, rank: int, members: Members | None, notes: NoteStore) -> None:
+    def __init__(self, rank: int, members: Members | None, notes: Notes) -> None:
         self._rank = rank
         self._members = members
         self._store = notes

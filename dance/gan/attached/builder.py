@@ -16,7 +16,7 @@ from torch import nn
 from dance.bandwidth.link import LinksLike, parse_links
 from dance.base.moved import offer_moved_classes
 from dance.distributed import exchange
-from dance.distributed.members import Members, NoteStore
+from dance.distributed.members import Members, Notes
 from dance.gan.attached.base.arguments import describe_settings, name_tensors_in_errors
 from dance.gan.attached.base.constant_buffers import ConstantBuffers
 from dance.gan.attached.base.model_set import ModelSet, State
@@ -57,7 +57,7 @@ class RoleBuilder:
         self.is_alone = runs_alone(members)
         self.rank = MAIN_RANK if self.is_alone else get_rank(members)
         self.checkpoints: Checkpoints | None = None
-        self.notes: NoteStore | None = None
+        self.notes: Notes | None = None
         self.lengths: LoaderLengths | None = None
         self.board: Board | None = None
         self.resumed_batches = 0

@@ -23,11 +23,10 @@ from dance.base.patching import PatchSet
 from dance.batch_norm import SampleNorms
 from dance.distributed.groups.connections import link_stats
 from dance.errors import PeerError
-from dance.gan.attached.base.arguments import check_one_of, unwrap_optimizer
+from dance.gan.attached.base.arguments import check_one_of
 from dance.gan.attached.base.codecs import Tolerance
 from dance.gan.attached.base.loaders import count_samples, get_length
-from dance.gan.attached.base.rng import get_random_state, set_random_state
-from dance.gan.attached.base.role import GIVE_MAIN_DATA, LOG, MAIN_RANK, Notices, Role, Stateful
+from dance.gan.attached.base.role import GIVE_MAIN_DATA, LOG, MAIN_RANK, Notices, Role
 from dance.gan.attached.base.sampler import GeneratorTurn, Sampler
 from dance.gan.attached.batches import Batches
 from dance.gan.attached.builder import RoleBuilder
@@ -44,6 +43,9 @@ from dance.gan.common.torch_defaults import use_eval_mode
 from dance.gan.scores.at_sites.evaluator import Evaluation, Evaluator, Moment
 from dance.gan.scores.at_sites.summary import Dinov2Features, Summarizer
 from dance.gan.scores.at_sites.table import Scores
+from dance.state.optimizer_states import Stateful
+from dance.state.random_state import get_random_state, set_random_state
+from dance.state.wrappers import unwrap_optimizer
 
 _STATE_VERSION = 1
 

@@ -12,8 +12,8 @@ from tiers import slow_except
 from torch import nn
 from torch.nn import functional
 
+from dance.batch_norm.blended import normalize_blended
 from dance.gan import attach
-from dance.gan.attached.ac_gan.sharing.blended_norms import normalize_blended
 from dance.gan.attached.base.model_set import ModelSet, list_head_norms
 
 

@@ -30,10 +30,10 @@ from dance.gan.attached.ac_gan.passes.private_rng import run_with_private_rng
 from dance.gan.attached.ac_gan.passes.versions import WeightVersions
 from dance.gan.attached.base.model_set import ModelSet, State
 from dance.gan.attached.base.modes import check_hyperparameters, set_hyperparameters
-from dance.gan.attached.base.rng import get_random_state, set_random_state
 from dance.gan.attached.base.role import MAIN_RANK, Progress
 from dance.gan.attached.base.rules import Options
 from dance.gan.common import trees
+from dance.state.random_state import get_random_state, set_random_state
 
 _PROMPT_SHARE = 0.9
 
@@ -81,7 +81,9 @@ class LookAheadGenerator:
         self._leftovers: dict[int, protocol.Leftover] = {}
         self._last_calls: dict[int, protocol.Call] = {}
         self._last_steps: dict[int, protocol.Step] = {}
-        self._passed_sites: set[int] = set()  # that have trained during the last update, without asking for it
+        self._passed_sites: set[int] = (
+            set()
+        )  # that have trained in the last update, but not asked for it
 
     def admit_main(self) -> None:
         """Notes that this process also runs the script's steps, between the passes."""

@@ -1,12 +1,12 @@
-"""The settings of a run, and views of the script's networks, loaders and random generators.
+"""The settings of a run, and views of the script's networks and loaders.
 
 `rules` says what a run does, and `role` is the interface between the loop over batches and a method.
 `codecs` has the safe codecs of each kind of tensor. Nothing here communicates.
 
     arguments, graphs                  the checks of `attach`, and ``topology``
-    model_set, weights, wrappers       the script's networks and optimizers, and their state
+    model_set, weights                 the script's networks and optimizers, and their state
     constant_buffers, foreign_memory   buffers that tell nothing of images, and read-only memory
     forward_stub, modes                a replaced ``forward``, and the settings of its calls
-    loaders, sampler, rng              a rank's batches, their samples, and the random generators
-    sector_marks, stats                the sectors of a resumed script, and a rank's counters
+    loaders, sampler                   a rank's batches, and their samples
+    sector_marks                       the sectors of a resumed script
 """

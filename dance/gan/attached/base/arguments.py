@@ -19,6 +19,7 @@ from dance.batch_norm.finding import is_batch_norm, is_scripted_norm
 from dance.gan.attached.base.model_set import ModelSet, list_head_norms
 from dance.gan.attached.base.role import USE_DATA_PARALLEL
 from dance.gan.attached.base.rules import DEFAULT_GOSSIP_EVERY, BatchNormSetting, Options, Rule
+from dance.state.wrappers import takes_hooks, unwrap_optimizer
 
 _ARGUMENT_ORDER = "the order is attach(generator, discriminator, g_optimizer, d_optimizer)"
 
@@ -106,29 +107,10 @@ def _to_list[T](value: T | Sequence[T]) -> list[T]:
     return list(value) if isinstance(value, (list, tuple)) else [cast(T, value)]
 
 
-def unwrap_optimizer(optimizer: Optimizer) -> Optimizer:
-    """Returns the optimizer inside a wrapper that passes its steps on.
-
-    Those are the wrappers of Accelerate and Lightning, and any that takes no hooks, such as that of Opacus.
-    """
-    if type(optimizer).__module__.startswith(("accelerate.", "lightning", "pytorch_lightning.")):
-        optimizer = getattr(optimizer, "optimizer", optimizer)
-    if _takes_hooks(optimizer):
-        return optimizer
-    inner = {value for value in getattr(optimizer, "__dict__", {}).values() if isinstance(value, Optimizer)}
-    is_wrapper = len(inner) == 1 and hasattr(optimizer, "param_groups")  # a scheduler has an optimizer, too
-    return unwrap_optimizer(inner.pop()) if is_wrapper else optimizer
-
-
-def _takes_hooks(optimizer: Optimizer) -> bool:
-    """Many wrappers do not initialize their base class."""
-    return hasattr(optimizer, "_optimizer_step_pre_hooks")
-
-
 def check_can_share(options: Options, generators: ModelSet, discriminators: ModelSet) -> None:
     """Raises ValueError for an optimizer whose steps cannot be followed, or TorchScript at the G-Node."""
     for optimizer in (generators + discriminators).optimizers:
-        if not _takes_hooks(optimizer):
+        if not takes_hooks(optimizer):
             raise ValueError(
                 f"attach: the optimizer {type(optimizer).__name__} has not called Optimizer.__init__, so it "
                 "takes no hooks; pass the optimizers inside of it, and keep stepping the wrapper"

@@ -14,8 +14,8 @@ from dance.batch_norm import AllSitesNorm, find_layers_before_head
 from dance.batch_norm.finding import is_batch_norm
 from dance.gan.attached.base.foreign_memory import load_values
 from dance.gan.attached.base.sector_marks import drop_mark
-from dance.gan.attached.base.wrappers import drop_wrapper, load_wrapper, save_wrapper
 from dance.state.optimizer_states import load_state, save_state
+from dance.state.wrappers import drop_wrapper, load_wrapper, save_wrapper
 
 type State = dict[str, Any]
 """The result of a ``state_dict``. Its keys are stored, so `saving.migration` must follow any change."""

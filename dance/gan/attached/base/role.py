@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from typing import Any, NamedTuple, Protocol, runtime_checkable
+from typing import Any, NamedTuple, Protocol
 
 from torch import Tensor
 from torch.optim import Optimizer
@@ -20,6 +20,7 @@ from dance.gan.attached.base.rules import Method, Options, resolve_method
 from dance.gan.attached.base.sampler import Sampler
 from dance.gan.common.trees import find_tensors
 from dance.gan.noise.sectors import Sectors
+from dance.state.optimizer_states import Stateful
 
 LOG = logging.getLogger("dance.gan")
 MAIN_RANK = 0
@@ -40,15 +41,6 @@ class Notices:
         if topic not in self._topics:
             self._topics.add(topic)
             LOG.warning("dance.gan: %s", text)
-
-
-@runtime_checkable
-class Stateful(Protocol):
-    """An object that a script can register for checkpointing. Its state may have any type."""
-
-    def state_dict(self) -> Any: ...
-
-    def load_state_dict(self, state: Any, /) -> object: ...
 
 
 class Guard(Protocol):

@@ -1,7 +1,7 @@
 """Keeps the halved sectors of a script that resumes by itself, since its networks depend on them.
 
 dance's own states record the sectors. A script that saves only networks and optimizers gets a *sector mark*:
-an entry in the first parameter group of each optimizer's ``state_dict``, which ``load_state_dict`` brings back.
+an entry in the first group of each optimizer's ``state_dict``, which ``load_state_dict`` brings back.
 """
 
 from __future__ import annotations

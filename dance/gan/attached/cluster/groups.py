@@ -29,7 +29,7 @@ from dance.distributed.groups.torch_internals import (
     default_group,
     get_store,
 )
-from dance.distributed.members import Group, Members, NoteStore, agree_on_interface
+from dance.distributed.members import Group, Meeting, Members, Notes, agree_on_interface
 from dance.distributed.recovery import AbortError, Replica, Roster
 from dance.errors import PeerError
 from dance.gan.attached.base.role import MAIN_RANK, Progress
@@ -281,29 +281,11 @@ def check_main_is_present(roster: Roster, *, may_restart: bool) -> None:
         )
 
 
-def open_notes(rank: int, members: Members | None) -> NoteStore:
+def open_notes(rank: int, members: Members | None) -> Notes:
     """Returns the store in which ranks leave notes for each other. Each rank calls it once in `attach`."""
-    return _DefaultGroupStore(rank) if members is None else members.notes(lasting=True)
-
-
-class _DefaultGroupStore:
-    """Strings in the store of the default group, apart from those of other calls of `attach`."""
-
-    def __init__(self, rank: int) -> None:
-        store = get_store(find_script_group())
-        attach_count = store.add(f"dance/gan/count/{rank}", 1)
-        self._store = PrefixStore(f"dance/gan/{attach_count}", store)
-
-    def set(self, key: str, text: str | bytes) -> None:
-        self._store.set(key, text)  # type: ignore[arg-type]
-
-    def take(self, key: str) -> bytes | None:
-        if not self._store.check([key]):
-            return None
-        value = self._store.get(key)
-        self._store.delete_key(key)
-        return value
-
-    def get_all(self, keys: Sequence[str]) -> list[str]:
-        """Returns the values of ``keys``, which all ranks have set in `attach`."""
-        return [value.decode() for value in self._store.multi_get(list(keys))]
+    if members is not None:
+        return members.notes(lasting=True)
+    store = get_store(find_script_group())
+    attach_count = store.add(f"dance/gan/count/{rank}", 1)
+    own_store = PrefixStore(f"dance/gan/{attach_count}", store)  # apart from other calls of `attach`
+    return Notes(Meeting(own_store, dist.default_pg_timeout.total_seconds()))

@@ -32,10 +32,11 @@ from dance.gan.attached.data_parallel.unseen_steps import UnseenSteps
 from dance.gan.attached.diagnostics import habits
 from dance.lowrank.look_ahead import LookAhead, compute_lag
 from dance.lowrank.settings import LowRankCodec
+from dance.state.optimizer_states import Stateful
 from dance.synchronous.catch_up import Tail, catch_up
 from dance.synchronous.compression import parse_gradient_codec
 from dance.synchronous.rounds import Round
-from dance.synchronous.training_state import Snapshot, Stateful, TrainingState, list_params
+from dance.synchronous.training_state import Snapshot, TrainingState, list_params
 from dance.synchronous.watched import WatchedLockstep
 
 _ADVICE = (

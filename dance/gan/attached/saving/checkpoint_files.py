@@ -22,11 +22,11 @@ from dance.batch_norm import NormState
 from dance.errors import DanceError
 from dance.gan.attached.base.model_set import State
 from dance.gan.attached.base.modes import Hyperparameters
-from dance.gan.attached.base.rng import RandomState
 from dance.gan.attached.base.role import LOG, Position
 from dance.gan.attached.saving.migration import convert_checkpoint
 from dance.gan.attached.saving.script_settings import ScriptSettings
 from dance.gan.noise.sectors import SectorState
+from dance.state.random_state import RandomState
 
 _STORE = CheckpointStore(folder_prefix="gan-step", manifest_prefix="rank", rank_digits=4)
 _VERSION = 1

@@ -29,9 +29,7 @@ from dance.gan.attached.base.constant_buffers import ConstantBuffers
 from dance.gan.attached.base.loaders import BatchCounts
 from dance.gan.attached.base.model_set import ModelSet
 from dance.gan.attached.base.modes import read_hyperparameters
-from dance.gan.attached.base.rng import get_random_state, set_random_state
-from dance.gan.attached.base.role import LOG, MAIN_RANK, Position, Role, Stateful
-from dance.gan.attached.base.wrappers import check_wrapper
+from dance.gan.attached.base.role import LOG, MAIN_RANK, Position, Role
 from dance.gan.attached.cluster.groups import Cluster
 from dance.gan.attached.saving.checkpoint_files import Checkpoint, CheckpointFiles
 from dance.gan.attached.saving.network_copies import NetworkCopies
@@ -40,8 +38,10 @@ from dance.gan.attached.saving.schedule import Schedule
 from dance.gan.attached.saving.schedules import Schedules
 from dance.gan.attached.saving.script_settings import list_settings, read_script_settings, reset_rates
 from dance.gan.common.trees import find_leaves
-from dance.state.optimizer_states import save_state
+from dance.state.optimizer_states import Stateful, save_state
+from dance.state.random_state import get_random_state, set_random_state
 from dance.state.scaled_rates import restore_rates
+from dance.state.wrappers import check_wrapper
 
 INTERVAL_S = 300.0  # between two saves within an epoch
 

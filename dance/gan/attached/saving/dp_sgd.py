@@ -23,7 +23,7 @@ from torch.optim import Optimizer
 from dance.base.files import write_atomic
 from dance.base.instances import find_instances
 from dance.errors import DanceError
-from dance.gan.attached.base.arguments import unwrap_optimizer
+from dance.state.wrappers import unwrap_optimizer
 
 _TWISTER_WORDS = slice(24, 24 + 624 * 8)  # their bytes in the state of a CPU's generator
 

@@ -1,6 +1,6 @@
 """Converts the states of earlier releases on loading, so that the roles know only the present form.
 
-What depends on the present run is converted later, by `base.wrappers` and `data_parallel.mean`.
+What depends on the present run is converted later, by `dance.state.wrappers` and `data_parallel.mean`.
 """
 
 from __future__ import annotations

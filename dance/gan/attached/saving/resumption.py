@@ -11,7 +11,7 @@ from torch.optim.lr_scheduler import LambdaLR, ReduceLROnPlateau
 
 from dance.gan.attached.base.model_set import ModelSet
 from dance.gan.attached.base.modes import Hyperparameters, read_hyperparameters, set_hyperparameters
-from dance.gan.attached.base.role import LOG, Position, Stateful
+from dance.gan.attached.base.role import LOG, Position
 from dance.gan.attached.saving.checkpoint_files import Checkpoint
 from dance.gan.attached.saving.schedule import (
     Pace,
@@ -29,7 +29,7 @@ from dance.gan.attached.saving.script_settings import (
     needs_new_state,
     reset_rates,
 )
-from dance.state.optimizer_states import load_state
+from dance.state.optimizer_states import Stateful, load_state
 
 _SCHEDULERS_WITH_RATES = {"OneCycleLR", "CyclicLR"}  # they replace the rate of the optimizer
 _SCHEDULE_KEYS = ("lr", "_momentum")  # the endings of the hyperparameters from which schedulers compute

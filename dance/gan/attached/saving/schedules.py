@@ -10,10 +10,10 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from dance.base.instances import find_instances
-from dance.gan.attached.base.arguments import unwrap_optimizer
 from dance.gan.attached.base.role import Position
 from dance.gan.attached.saving.schedule import Schedule, read_state
 from dance.gan.attached.saving.script_settings import list_settings
+from dance.state.wrappers import unwrap_optimizer
 
 
 class Schedules:

@@ -6,7 +6,7 @@ import json
 from contextlib import suppress
 from dataclasses import asdict
 
-from dance.distributed.members import NoteStore
+from dance.distributed.members import Notes
 from dance.gan.attached.base.model_set import ModelSet
 from dance.gan.attached.base.role import Position, Role
 from dance.gan.attached.saving.checkpoints import Checkpoints
@@ -28,7 +28,7 @@ class ScriptState:
     """
 
     def __init__(
-        self, role: Role, models: ModelSet, checkpoints: Checkpoints | None, notes: NoteStore | None
+        self, role: Role, models: ModelSet, checkpoints: Checkpoints | None, notes: Notes | None
     ) -> None:
         self._role = role
         self._progress = role.progress

@@ -11,7 +11,6 @@ from dance.codecs.packet import derive_seed
 from dance.distributed.devices.pcie import are_finite
 from dance.errors import DanceError, NonFiniteError
 from dance.gan.attached.base.codecs import Codecs
-from dance.gan.attached.base.role import Stateful
 from dance.gan.attached.saving.outside import Progress, load_rank, save_rank
 from dance.gan.builtin.adaptive import find_saved_row, find_switch_round
 from dance.gan.builtin.config import HUB
@@ -28,6 +27,7 @@ from dance.gan.builtin.simulate.network import Network
 from dance.gan.builtin.simulate.nodes import Node, Site, build_hub
 from dance.gan.builtin.simulate.rounds import DataParallel, Layout, ModelParallel
 from dance.gan.common.torch_defaults import seeded
+from dance.state.optimizer_states import Stateful
 
 _CHECK_EVERY = 10  # rounds between two looks at the losses, each of which waits for a GPU
 

@@ -17,7 +17,7 @@ from typing import Any
 
 from dance.base.outbox import note_sent
 from dance.base.packing import pack, unpack
-from dance.distributed.members import Members, NoteStore
+from dance.distributed.members import Members, Notes
 
 _CHUNK_NBYTES = 1 << 16  # a request must end within the store's timeout, also on a slow link
 _MAX_CHUNKS = 1 << 14
@@ -30,9 +30,7 @@ _RETRIES = round(_TIMEOUT_S / _LAST_POLL_S)
 
 
 class Board:
-    def __init__(
-        self, rank: int, notes: NoteStore, members: Members | None, patience_s: float | None
-    ) -> None:
+    def __init__(self, rank: int, notes: Notes, members: Members | None, patience_s: float | None) -> None:
         self._rank = rank
         self._notes = notes
         self._members = members

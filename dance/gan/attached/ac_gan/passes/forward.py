@@ -20,11 +20,11 @@ from dance.gan.attached.ac_gan.passes.joining import Joining
 from dance.gan.attached.ac_gan.passes.versions import BufferBackup
 from dance.gan.attached.ac_gan.protocol import Call
 from dance.gan.attached.base.modes import CallModes, list_own_attributes
-from dance.gan.attached.base.rng import get_random_state, set_random_state
 from dance.gan.attached.base.role import USE_DATA_PARALLEL, Notices, Progress
 from dance.gan.attached.base.rules import Options
 from dance.gan.attached.links.wire import MAX_NUMEL
 from dance.gan.common import trees
+from dance.state.random_state import get_random_state, set_random_state
 
 _CHECKED_PASSES = 8
 _REPEAT_TOLERANCE = 1e-3  # relative; kernels of a GPU need not be deterministic

@@ -14,7 +14,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from dance.codecs.packet import derive_seed
 from dance.gan.attached.ac_gan.protocol import Call, CallResult
-from dance.gan.attached.base.rng import get_random_state, set_random_state
+from dance.state.random_state import get_random_state, set_random_state
 
 _ATEN = torch.ops.aten
 # In torch 2.6 these operators have no overload with a generator.

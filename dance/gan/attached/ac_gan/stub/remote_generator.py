@@ -27,15 +27,15 @@ from dance.gan.attached.ac_gan.stub.remote_gradients import RemoteGradients, Rem
 from dance.gan.attached.ac_gan.stub.updates import UpdateQueue
 from dance.gan.attached.base.model_set import State
 from dance.gan.attached.base.modes import CallModes, Modes, set_hyperparameters
-from dance.gan.attached.base.rng import (
+from dance.gan.attached.base.role import USE_DATA_PARALLEL, Role
+from dance.gan.attached.coding.matching import Matcher
+from dance.gan.common import trees
+from dance.state.random_state import (
     RandomState,
     find_advanced_generators,
     get_random_state,
     set_random_state,
 )
-from dance.gan.attached.base.role import USE_DATA_PARALLEL, Role
-from dance.gan.attached.coding.matching import Matcher
-from dance.gan.common import trees
 
 
 class _Reply(NamedTuple):

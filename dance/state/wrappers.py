@@ -1,4 +1,4 @@
-"""Saves the state that a wrapper keeps beside its optimizer's, such as the count of a warm-up."""
+"""Finds the optimizer inside a wrapper, and saves the wrapper's own state, such as the count of a warm-up."""
 
 from __future__ import annotations
 
@@ -10,6 +10,25 @@ _KEY = "dance_wrapper"
 _TYPE_KEY = "dance_wrapper_type"
 _ERROR_KEY = "dance_wrapper_error"
 _TORCH_KEYS = {"state", "param_groups"}
+
+
+def unwrap_optimizer(optimizer: Optimizer) -> Optimizer:
+    """Returns the optimizer inside a wrapper that passes its steps on.
+
+    Those are the wrappers of Accelerate and Lightning, and any that takes no hooks, such as that of Opacus.
+    """
+    if type(optimizer).__module__.startswith(("accelerate.", "lightning", "pytorch_lightning.")):
+        optimizer = getattr(optimizer, "optimizer", optimizer)
+    if takes_hooks(optimizer):
+        return optimizer
+    inner = {value for value in getattr(optimizer, "__dict__", {}).values() if isinstance(value, Optimizer)}
+    is_wrapper = len(inner) == 1 and hasattr(optimizer, "param_groups")  # a scheduler has an optimizer, too
+    return unwrap_optimizer(inner.pop()) if is_wrapper else optimizer
+
+
+def takes_hooks(optimizer: Optimizer) -> bool:
+    """Many wrappers do not initialize their base class."""
+    return hasattr(optimizer, "_optimizer_step_pre_hooks")
 
 
 def check_wrapper(wrapper: Optimizer) -> None:
