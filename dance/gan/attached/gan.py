@@ -451,9 +451,11 @@ class AttachedGan:
             check_inputs=None if role.guard is None else role.guard.check_inputs,
         )
 
-    def _leave_epoch(self, caller: str) -> None:
-        if self._loop.in_body or self._is_closed:
-            raise ValueError(f"attach: call {caller} at all ranks after an epoch's loop, before gan.close()")
+    def _leave_epoch(self, caller: str, *, needs_peers: bool = True) -> None:
+        """Completes an epoch that the script has left, or refuses the method ``caller`` inside the loop."""
+        if self._loop.in_body or (self._is_closed and needs_peers):
+            remedy = "before gan.close()" if needs_peers else "or pass checkpoints=FOLDER to attach"
+            raise ValueError(f"attach: call {caller} at all ranks after an epoch's loop, {remedy}")
         self._loop.finish()
 
     def _add_samples[T](self, batches: Generator[T], sampler: Sampler) -> Generator[tuple[T, object]]:
@@ -593,7 +595,7 @@ class AttachedGan:
         Raises:
             ValueError: It was called inside the loop over `batches`.
         """
-        self._ensure_between_epochs("state_dict")
+        self._leave_epoch("gan.state_dict()", needs_peers=False)
         role = self._role
         return {
             **self._identify_state(),
@@ -621,7 +623,7 @@ class AttachedGan:
             ValueError: The state is of another rank, layout or network, or of a method that this one cannot
                 continue.
         """
-        self._ensure_between_epochs("load_state_dict")
+        self._leave_epoch("gan.load_state_dict()", needs_peers=False)
         state = convert_gan_state(state)
         for name, value in self._identify_state().items():
             if state.get(name) != value:
@@ -645,15 +647,6 @@ class AttachedGan:
             role.progress.step = state["step"]
             role.run_epoch = 0
         self._history.restart()
-
-    def _ensure_between_epochs(self, name: str) -> None:
-        """Completes an epoch that the script has left, or refuses the method ``name`` inside the loop."""
-        if self._loop.in_body:
-            raise ValueError(
-                f"attach: call gan.{name}() at all ranks after the loop over gan.batches, or pass "
-                "checkpoints=FOLDER to attach, which also saves within an epoch"
-            )
-        self._loop.finish()
 
     def stats(self) -> dict[str, Any]:
         """Returns this rank's counters since `attach`.

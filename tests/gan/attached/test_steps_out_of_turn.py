@@ -29,9 +29,7 @@ class Point(nn.Module):
 def train(rank, loop, main_has_data, shifts):
     """Each update that has a site's feedback moves that site's coordinate by its share."""
     generator, discriminator = Point(), nn.Linear(3, 1)
-    g_optimizer, d_optimizer = (
-        torch.optim.SGD(net.parameters(), 1.0) for net in (generator, discriminator)
-    )
+    g_optimizer, d_optimizer = (torch.optim.SGD(net.parameters(), 1.0) for net in (generator, discriminator))
     updates = []
     g_optimizer.register_step_post_hook(lambda *_: updates.append(generator.position.tolist()))
     lag = 2 if loop == "lag 2" else 0

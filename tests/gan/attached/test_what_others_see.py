@@ -58,7 +58,7 @@ ROWS = {
         "Hello(epoch step is_direct has_trained has_main_in_ring) "
         "Question(number live_calls is_aside may_be_alone) Call(number) "
         "StepReport(live_calls is_accumulating uses_sectors) Row(epoch step "
-        "is_halved uses_sectors) Status(position exact_nodes g_steps d_steps sectors "
+        "is_halved uses_sectors) Status(position exact_nodes g_steps d_steps is_halved "
         "main_has_data) "
         "Position(epoch step batch is_interrupted has_data) RunStatus(round epoch until_step)"
     ),

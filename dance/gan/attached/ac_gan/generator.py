@@ -81,9 +81,7 @@ class LookAheadGenerator:
         self._leftovers: dict[int, protocol.Leftover] = {}
         self._last_calls: dict[int, protocol.Call] = {}
         self._last_steps: dict[int, protocol.Step] = {}
-        self._passed_sites: set[int] = (
-            set()
-        )  # that have trained in the last update, but not asked for it
+        self._passed_sites: set[int] = set()  # that have trained in the last update, but not asked for it
 
     def admit_main(self) -> None:
         """Notes that this process also runs the script's steps, between the passes."""

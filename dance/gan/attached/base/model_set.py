@@ -12,8 +12,7 @@ from torch.optim.optimizer import Optimizer, StateDict
 
 from dance.batch_norm import AllSitesNorm, find_layers_before_head
 from dance.batch_norm.finding import is_batch_norm
-from dance.gan.attached.base.foreign_memory import load_values
-from dance.gan.attached.base.sector_marks import drop_mark
+from dance.state.foreign_memory import load_values
 from dance.state.optimizer_states import load_state, save_state
 from dance.state.wrappers import drop_wrapper, load_wrapper, save_wrapper
 
@@ -100,7 +99,7 @@ class ModelSet:
 
     def save_optimizers(self) -> list[StateDict]:
         return [
-            drop_mark(save_state(each)) | (save_wrapper(self.wrappers[each]) if each in self.wrappers else {})
+            save_state(each) | (save_wrapper(self.wrappers[each]) if each in self.wrappers else {})
             for each in self.optimizers
         ]
 

@@ -49,12 +49,6 @@ def mark_optimizers(optimizers: Iterable[Optimizer], sectors: Sectors) -> None:
         _SECTORS[optimizer] = sectors
 
 
-def drop_mark(state: StateDict) -> StateDict:
-    """Returns the ``state`` of an optimizer without its mark, for dance's own states."""
-    state["param_groups"][0].pop(_KEY, None)
-    return state
-
-
 def _has_halves(optimizer: Optimizer) -> bool:
     return optimizer in _SECTORS and _SECTORS[optimizer].is_halved  # a copy of it may have the hook too
 

@@ -22,7 +22,6 @@ from dance.batch_norm import AllSitesNorm
 from dance.distributed.devices.streams import use_stream
 from dance.distributed.recovery import Roster, transfer
 from dance.errors import PeerError, blame_sender
-from dance.gan.attached.base.foreign_memory import make_writable
 from dance.gan.attached.cluster.donation import donate_networks
 from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.data_parallel.messages import Outcome, Report, check_vector
@@ -31,6 +30,7 @@ from dance.gan.attached.data_parallel.unstepped import Unstepped
 from dance.gan.attached.links.wire import to_values
 from dance.gan.noise.sectors import Sectors
 from dance.local_sgd.script_calls import DeadlockError, DeadlockGuard, get_guard
+from dance.state.foreign_memory import make_writable
 
 _FIRST_ROUND_S = 15.0  # assumed until a round has been timed
 _MAX_NOTES_NBYTES = 1 << 26  # that a rank accepts from its donor, beside the networks in float32

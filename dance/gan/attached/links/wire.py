@@ -14,7 +14,7 @@ import math
 import zlib
 from collections.abc import Sequence
 from dataclasses import is_dataclass
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -71,14 +71,6 @@ def _is_record(value: object) -> bool:
     return type(value).__module__.startswith("dance.") and (isinstance(value, Tagged) or is_dataclass(value))
 
 
-class Contents(NamedTuple):
-    """A received message: its value, and the tensors in that as they were sent and decoded."""
-
-    value: Any
-    encodings: list[Encoding]
-    tensors: list[torch.Tensor]
-
-
 def describe(structure: object, encodings: Sequence[Encoding]) -> bytes:
     """Returns the description of a message. Raises ValueError if it is too long."""
     text = _JSON.encode([structure, [{**header, "nbytes": len(data)} for header, data in encodings]])
@@ -99,8 +91,11 @@ class Wire:
         head = self._compressor.compress(description) + self._compressor.flush(zlib.Z_SYNC_FLUSH)
         return bytearray().join([len(head).to_bytes(_LENGTH_NBYTES, "little"), head, *payloads])
 
-    def unpack(self, message: memoryview, device: torch.device) -> Contents:
-        """Reads the peer's next message. Raises one of `DECODING_ERRORS` before it would exceed a limit."""
+    def unpack(self, message: memoryview, device: torch.device) -> tuple[Any, list[Encoding], list[Tensor]]:
+        """Returns the peer's next value, and the tensors in it as they were sent and decoded.
+
+        It raises one of `DECODING_ERRORS` before it would exceed a limit.
+        """
         start = _LENGTH_NBYTES + int.from_bytes(message[:_LENGTH_NBYTES], "little")
         description = self._decompressor.decompress(message[_LENGTH_NBYTES:start], MAX_DESCRIPTION_NBYTES + 1)
         if len(description) > MAX_DESCRIPTION_NBYTES:
@@ -113,7 +108,7 @@ class Wire:
         if sum(count_elements(header) for header, _ in encodings) > MAX_NUMEL:
             raise ValueError("its tensors have more than 2^28 elements")
         tensors = [decode_to(item, _CPU if item.header["on_cpu"] else device) for item in encodings]
-        return Contents(trees.join(structure, tensors), encodings, tensors)
+        return trees.join(structure, tensors), encodings, tensors
 
 
 def pack_packet(packet: Packet) -> Tensor:

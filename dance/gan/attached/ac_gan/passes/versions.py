@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torch.autograd.grad_mode import _unsafe_preserve_version_counter
 
 from dance.distributed.devices.pcie import read_scalars
-from dance.gan.attached.base.foreign_memory import is_read_only, write_back
+from dance.state.foreign_memory import is_read_only, write_back
 
 
 class Snapshot:
