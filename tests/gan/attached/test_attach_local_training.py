@@ -175,7 +175,34 @@ def write_own_parameters_in_three_ways(folder, rank):
     return write_own_parameters(rank), resumed, write_own_parameters(rank, without=["untrained"])
 
 
+def move_a_buffer(rank, state=None):
+    """Each site sets the buffer between two epochs, and sites 1 and 2 change it in the second one."""
+    generator, discriminator = nn.Linear(1, 1), nn.Linear(1, 1)
+    generator.register_buffer("level", torch.ones(1))
+    optimizers = [torch.optim.SGD(network.parameters(), 0.1) for network in (generator, discriminator)]
+    gan = attach(generator, discriminator, *optimizers, layout="data-parallel", codec="none")
+    if state is not None:
+        gan.load_state_dict(state)
+    for epoch in range(gan.epoch, 2):
+        for _ in gan.batches(range(1)):
+            generator.level.add_(epoch * (rank in (1, 2)))
+            descend(optimizers[0], generator.bias.sum())
+        if epoch == 0:
+            generator.level.fill_(5.0)
+            state = gan.state_dict()
+    gan.close()
+    return generator.level.item(), state
+
+
+def resume_moved_buffer(rank):
+    level, state = move_a_buffer(rank)
+    resumed_level, _ = move_a_buffer(rank, state)
+    state["role"]["shared"]["statistics"] = state["role"].pop("statistics")  # as up to version 0.13
+    return level, resumed_level, move_a_buffer(rank, state)[0]
+
+
 JOBS = {
+    "moved buffer": resume_moved_buffer,
     "corrected": partial(minimize_parabolas, every=None),
     "plain": partial(minimize_parabolas, every=10),
     "new run": partial(follow_slope, is_old=False),
@@ -206,6 +233,11 @@ def get_results(name):
 
 def test_sites_reach_the_minimum_of_the_sum_of_their_losses():
     assert get_results("corrected") == pytest.approx([(1 + 8 + 27) / (1 + 4 + 9)] * 4, abs=2e-3)
+
+
+def test_a_resume_keeps_the_shared_values_of_buffers():
+    # Two of four sites have 6, and the others count with the shared 1.
+    assert get_results("moved buffer") == [(3.5, 3.5, 3.5)] * 4
 
 
 def test_an_explicit_interval_gives_plain_averaging():

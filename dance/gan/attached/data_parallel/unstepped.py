@@ -40,6 +40,11 @@ class Unstepped:
         """They are looked up every time, because a layer may replace them."""
         return [getattr(layer, name) for layer, name in self._places]
 
+    def list_statistics(self) -> list[Tensor]:
+        """Returns the values of the buffers that all ranks share, from which their moves count."""
+        pairs = zip(self._shared, self.list_tensors(), strict=True)
+        return [shared for shared, tensor in pairs if not isinstance(tensor, nn.Parameter)]
+
     def restart(self) -> None:
         """Takes the present values for those of all ranks."""
         self._shared = [tensor.detach().to("cpu", copy=True) for tensor in self.list_tensors()]

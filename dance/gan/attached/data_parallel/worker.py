@@ -318,7 +318,9 @@ class Worker(Role):
                 optimizer.step()  # without gradients it changes no weight
 
     def state_dict(self) -> State:
-        return {**super().state_dict(), **self._mixer.state_dict(), "training": self._training.state_dict()}
+        statistics = weights.flatten(self._unstepped.list_statistics())
+        own_state = {"training": self._training.state_dict(), "statistics": statistics}
+        return {**super().state_dict(), **self._mixer.state_dict(), **own_state}
 
     def load_state_dict(self, state: State) -> None:
         """A rank that has joined a run in progress loads only its optimizers."""
@@ -328,6 +330,9 @@ class Worker(Role):
         self._has_loaded = True
         self._mixer.load_state_dict(state)
         self._unstepped.restart()
+        statistics = self._unstepped.list_statistics()
+        if statistics and len(state["statistics"]) == sum(map(Tensor.numel, statistics)):
+            weights.assign(statistics, state["statistics"])
         self._training.load_state_dict(state["training"])
 
     def stats(self) -> dict[str, Any]:

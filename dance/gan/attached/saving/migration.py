@@ -92,6 +92,7 @@ def _convert_role(state: Mapping[str, Any]) -> dict[str, Any]:
         _convert_site(role)
     if "shared" in role:  # of local SGD, with "drift" since 0.6 and the other since 0.7
         role["training"] = {"drift": None, "batch_norm": None, **role.get("training", {})}
+        role.setdefault("statistics", role["shared"].get("statistics", ()))
     # Since 0.6, and "is_pinned" since 0.11. Only rank 0 reads it.
     new_joining = {"joins_calls": True, "has_joined_calls": False, "is_pinned": False}
     role["joining"] = new_joining | role.get("joining", {})
