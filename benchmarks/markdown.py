@@ -40,7 +40,9 @@ def write_page(results: Path, title: str, *parts: str) -> None:
 
 
 def spread(values: Sequence[float], form: str = ".2f") -> str:
-    """The median, and the least and the greatest."""
+    """The median, and the least and the greatest; or the only value."""
+    if len(values) == 1:
+        return format(values[0], form)
     low, high = min(values), max(values)
     return f"{statistics.median(values):{form}} ({low:{form}}..{high:{form}})"
 

@@ -25,10 +25,6 @@ from benchmarks.ddp import training
 from benchmarks.ddp.time_to_loss import list_times
 from benchmarks.findings import Findings
 from benchmarks.kernels.lossless import BARE_PACKET, WITH_CHECKSUM
-from benchmarks.paper import races
-from benchmarks.paper.cells import races as cell_races
-from benchmarks.paper.cells.report import group_runs, make_curve
-from benchmarks.paper.records import average_curves, read_records
 
 RESULTS = Path(__file__).parent / "results"
 IMAGES = Path(__file__).parents[1] / "docs" / "images"
@@ -63,14 +59,6 @@ DDP_BARS = {  # label and colour
     training.INT4_AHEAD: ("int4, stochastic, look-ahead", OURS[3]),
     training.RICE_AHEAD: ("rice, error 0.5, look-ahead", OURS[0]),
     training.LOW_RANK: ("lowrank, look-ahead", OURS[3]),
-}
-GAN_LINES = {  # label, colour and style
-    races.AC_GAN: ("AC-GAN (dance)", OURS[0], "-"),
-    races.FL_GAN: ("FL-GAN", OTHERS[1], "-"),
-    races.MD_GAN: ("MD-GAN", OTHERS[4], "-"),
-    races.POOLED: ("pooled sites: one generator each", OTHERS[2], ":"),
-    cell_races.ALONE: ("sites alone", OTHERS[2], ":"),
-    cell_races.CENTRAL: ("central training", OTHERS[0], "--"),
 }
 
 
@@ -172,64 +160,11 @@ def time_to_loss(results: Path) -> Figure:
     return figure
 
 
-def paper(results: Path) -> Figure:
-    """Returns each GAN method's distance over time, as the mean of its seeds."""
-    stored = _read(results / "paper.json")
-    records = read_records(Findings(**stored))
-    figure = _figure("A GAN over sites behind recorded 3G links", stored, 3.8)
-    shown = {
-        "4 sites with different classes": races.CLASSES,
-        "8 small sites that are alike": races.ALIKE,
-    }
-    panels = figure.subplots(1, len(shown), sharey=True)
-    for axes, (title, race) in zip(panels, shown.items(), strict=True):
-        for name, runs in race.group_runs(records).items():
-            if name in GAN_LINES:
-                label, colour, style = GAN_LINES[name]
-                curve = average_curves(runs)
-                width = 2.8 if name == races.AC_GAN else 1.5
-                axes.plot(curve.times_s, curve.distances, style, color=colour, lw=width, label=label)
-        axes.set(title=title, xlabel="seconds", xlim=(0, None), ylim=(0, 300))
-        axes.grid()
-    panels[0].set_ylabel("Fréchet distance (lower is better)")
-    panels[0].legend(fontsize=8, labelspacing=0.2, loc="upper right")
-    return figure
-
-
-def cells(results: Path) -> Figure:
-    """Returns each method's KID at five laboratories over time, as the mean of its seeds."""
-    stored = _read(results / "cells.json")
-    figure = _figure("Generators of blood cells at five laboratories", stored, 3.8)
-    shown = {
-        "equal sites": (cell_races.EQUAL, stored),
-        "with the floor, on an EPYC": (cell_races.LONG, _read(results / "cells_long.json")),
-        "unequal sites on 3G": (cell_races.UNEQUAL, stored),
-    }
-    panels = figure.subplots(1, len(shown), sharey=True)
-    for axes, (title, (race, findings)) in zip(panels, shown.items(), strict=True):
-        groups = group_runs(race, Findings(**findings))
-        names = [name for name in groups if name in GAN_LINES]
-        for name in names:
-            label, colour, style = GAN_LINES[name]
-            curve = make_curve(race, groups[name])
-            width = 2.8 if name == races.AC_GAN else 1.5
-            axes.plot(curve.times_s, curve.distances, style, color=colour, lw=width, label=label)
-        axes.set(title=title, xlabel="seconds", xlim=(0, race.seconds), yscale="log")
-        axes.grid()
-    panels[0].set_yticks([1, 2, 5, 10, 20])
-    _plain(panels[0].yaxis)
-    panels[0].set_ylabel("KID (lower is better)")
-    panels[0].legend(fontsize=8, labelspacing=0.2, loc="lower left")
-    return figure
-
-
 PLOTS: Sequence[Callable[[Path], Figure]] = (
     kernels,
     lossless,
     time_by_link,
     time_to_loss,
-    paper,
-    cells,
 )
 
 

@@ -1,1 +1,1 @@
-"""What `dance fit` costs, and what its settings do to its samples."""
+"""What the samples of `dance fit` teach a site that lacks classes."""

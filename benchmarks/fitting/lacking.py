@@ -1,29 +1,23 @@
-"""Sites that lack classes: `dance learn` beside FedAvg, pooled images, and each site alone.
+"""Sites that lack classes: `dance learn` beside FedAvg and pooled images, on the README's laboratories.
 
-    python -m benchmarks.fitting.inputs cells
-    python -m benchmarks.fitting.lacking cells.npz
-    python -m benchmarks.fitting.inputs digits
-    python -m benchmarks.fitting.lacking digits.npz --no-turn --layouts a
+    dance data fetch labs    # prints the command of `dance fit` that writes RUN
+    python -m benchmarks.fitting.lacking RUN
 
-Finished runs are stored, and skipped. On one core, a layout takes ten minutes, and as long for each seed.
+Each seed takes about five CPU minutes. Outcomes in --out are skipped, so the same command resumes.
 
-A layout takes classes away from the sites, which are then tested on all of them. In `a` each class is at two
-sites, and in `b` one site has all classes and the others two. In `small` nothing is lacking, but each site
-has at most 10 images of a class. Each layout has one generator, from `dance fit --labels --steps 1500`, with
-`--turn` for cells. With each seed, each site then runs `dance learn`. The recipe was chosen on `a` and `b` of
-the cells. The rivals train the same network for equally many steps and with the same augmentation, and also
-vote over mirror images. A site's step has 16 real images, as under `dance learn`, and a pooled one 32. The
-rivals also get the tenth of the images that `dance learn` holds out. FedAvg averages every ten steps. The
-**tricks** are standardized colours and a softmax over the site's own classes. Figures are mean recalls in per
-cent, over the pairs of site and class with five test images.
+Barcelona trains on five classes of white blood cells. BCCD and Tecom each train on two, and are tested on
+four. All seeds of `dance learn` share one generator. The rivals train the same network for equally many steps
+and with the same augmentation, and also vote over mirror images. FedAvg averages the three sites' networks
+every ten steps. A site's step has 16 real images, as under `dance learn`, and a pooled one 30. An
+**equipped** rival also has the standardized colours of `dance learn`, and its softmax over a site's own
+classes. Figures are mean recalls in per cent. No expert has checked Tecom's labels.
 """
 
 from __future__ import annotations
 
 import copy
-import sys
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import groupby, product
 from pathlib import Path
 from statistics import fmean
@@ -31,208 +25,143 @@ from statistics import fmean
 import numpy as np
 import torch
 import tyro
+from PIL import Image
 from torch import nn
 
 import dance
-from benchmarks.findings import RESULTS, cpu_name, read_rows, say, write_rows
-from benchmarks.fitting.teaching import Task, average_students, load_task, write_site
+from benchmarks.findings import describe_machine, read_rows, say, write_rows
 from benchmarks.markdown import table, write_page
+from dance.data.sets.labs import TRAINED_CLASSES
+from dance.data.sets.white_cells import CLASSES, SIDE
 from dance.gan.learning.colours import Colours
 from dance.gan.learning.model import SiteModel, load_model
 from dance.gan.learning.pools import EXCLUDED, Pool, join_batches, measure_colours, pool_site
-from dance.gan.styled.crossing import describe_unlinked_sites
-from dance.gan.styled.runs import SiteInfo
 from dance.gan.styled.students import (
     Batch,
     Examples,
     Student,
     Symmetry,
     from_bytes,
-    score_predictions,
     step_on_batches,
     weigh_evenly,
 )
 
-_FILE = RESULTS / "fit_lacking.json"
 _OURS = "dance learn"
-_WAYS = (_OURS, "pooled", "pooled, tricks", "FedAvg", "FedAvg, tricks", "alone")
-_LAYOUTS = ("a", "b", "random 1", "random 2", "random 3", "random 4", "small")
-_FIT_STEPS = 1500
+_WAYS = (_OURS, "equipped FedAvg", "equipped pooled images", "FedAvg", "pooled images")
+_TESTED_SITES = ("bccd", "tecom")
+_CLASSES = sorted(CLASSES)  # as a run numbers them
+_SYMMETRY = Symmetry(mirrors=True, turns=True)
+_CHANNELS = 3
 _SITE_BATCH_SIZE = 16
-_POOLED_BATCH_SIZE = 32
+_POOLED_BATCH_SIZE = 30
 _AVERAGE_STEPS = 10
-_SMALL_CLASS_IMAGES = 10
-_MIN_IMAGES = 5  # of a class that a site has, or that counts in its test
 
 
 @dataclass(frozen=True)
 class Outcome:
-    task: str
-    layout: str
+    site: str
     way: str
     seed: int
-    own: list[float]  # the recall of each pair of site and class
-    lacking: list[float]
-    processor: str
+    recalls: dict[str, float]  # by class, in per cent
+    machine: str
 
 
-def choose_classes(task: Task, layout: str) -> list[list[int]]:
-    """Returns the classes of each site. In a random layout each has two or three, and all are linked."""
-    everything = list(range(task.num_classes))
-    if layout == "small":
-        return [everything] * len(task.train)
-    if layout == "b":
-        return [everything] + [[0, 1]] * (len(task.train) - 1)
-    if layout == "a":
-        if (len(task.train), task.num_classes) != (4, 5):
-            sys.exit("--layouts: a needs four sites and five classes; name the others")
-        return [[0, 2, 4], [1, 3, 4], [0, 3], [1, 2]]
-    rng = np.random.default_rng(int(layout.split()[1]))
-    offers = [(x.targets.bincount() >= _MIN_IMAGES).nonzero().flatten().numpy() for x in task.train]
-    for _ in range(10_000):
-        classes = [sorted(rng.permutation(offer)[: rng.integers(2, 4)].tolist()) for offer in offers]
-        fields = {"channels": 3, "value_range": None, "holds_out": False}
-        sites = [
-            SiteInfo(name=str(n), class_names=list(map(str, x)), **fields) for n, x in enumerate(classes)
-        ]
-        if set().union(*classes) == set(everything) and describe_unlinked_sites(sites) is None:
-            return classes
-    sys.exit(f"--layouts: the sites of {task.name} are too few for a random layout of its classes")
+def _read_images(folder: Path) -> Examples:
+    paths = sorted(folder.glob("*/*.png"))
+    images = torch.from_numpy(np.stack([np.array(Image.open(path)) for path in paths]))
+    targets = torch.tensor([_CLASSES.index(path.parent.name) for path in paths])
+    return Examples(images.permute(0, 3, 1, 2), targets)
 
 
-def _take_classes(task: Task, layout: str) -> Task:
-    count = _SMALL_CLASS_IMAGES if layout == "small" else None
-    train = []
-    for examples, classes in zip(task.train, choose_classes(task, layout), strict=True):
-        rows = (
-            torch.cat([(examples.targets == label).nonzero()[:count, 0] for label in classes]).sort().values
-        )
-        train.append(Examples(examples.images[rows], examples.targets[rows]))
-    return replace(task, train=train)
+def _learn(run: Path, folder: Path, seed: int) -> nn.Module:
+    path = run / "private" / f"{folder.name}-seed{seed}.pt2"
+    if not path.exists():
+        dance.gan.learn(run, folder, out=path, seed=seed, compare=False)
+    return load_model(path)[0]
 
 
-def _learn_at_sites(task: Task, seed: int, root: Path) -> list[nn.Module]:
-    folders = [write_site(examples, root / f"site{n}") for n, examples in enumerate(task.train)]
-    if not (root / "run" / "generator.pt2").exists():
-        flags = {"labels": True, "turn": task.symmetry.turns, "image_size": task.train[0].images.shape[2]}
-        dance.gan.fit(folders, out=root / "run", steps=_FIT_STEPS, **flags)
-    paths = [root / f"{folder.name}-seed{seed}.pt2" for folder in folders]
-    for folder, path in zip(folders, paths, strict=True):
-        if not path.exists():
-            dance.gan.learn(root / "run", folder, out=path, seed=seed, compare=False, all_classes=True)
-    return [load_model(path)[0] for path in paths]
-
-
-def _draw(pools: Sequence[Pool], symmetry: Symmetry) -> Iterator[Batch]:
+def _draw(pools: Sequence[Pool]) -> Iterator[Batch]:
     count = min(_SITE_BATCH_SIZE, _POOLED_BATCH_SIZE // len(pools))
     while True:
-        yield join_batches([x.draw(count, symmetry, changes_stain=True) for x in pools])
+        yield join_batches([pool.draw(count, _SYMMETRY, changes_stain=True) for pool in pools])
 
 
-def _train_rival(task: Task, way: str) -> list[nn.Module]:
-    _, channels, side, _ = task.train[0].images.shape
-    has_tricks = way.endswith("tricks")
-    colours = [measure_colours(x, weigh_evenly(x)) if has_tricks else Colours(channels) for x in task.train]
-    offset = EXCLUDED if has_tricks else 0.0
-    pools = [pool_site(*pair, task.num_classes, offset) for pair in zip(task.train, colours, strict=True)]
-    groups = [pools] if way.startswith("pooled") else [[pool] for pool in pools]
-    first = Student(channels, task.num_classes, segments=False)
+def _average_students(students: Sequence[Student]) -> None:
+    states = [student.state_dict() for student in students]
+    mean = {name: torch.stack([state[name] for state in states]).mean(0) for name in states[0]}
+    for student in students:
+        student.load_state_dict(mean)
+
+
+def _train_rival(labs: Path, way: str) -> dict[str, nn.Module]:
+    """Returns each site's model. They share one network, and differ in their colours."""
+    sets = [_read_images(labs / site / "train") for site in TRAINED_CLASSES]
+    is_equipped = way.startswith("equipped")
+    colours = [measure_colours(x, weigh_evenly(x)) if is_equipped else Colours(_CHANNELS) for x in sets]
+    offset = EXCLUDED if is_equipped else 0.0
+    pools = [pool_site(*pair, len(_CLASSES), offset) for pair in zip(sets, colours, strict=True)]
+    groups = [[pool] for pool in pools] if way.endswith("FedAvg") else [pools]
+    first = Student(_CHANNELS, len(_CLASSES), segments=False)
     students = [copy.deepcopy(first) for _ in groups]
     steps = dance.gan.LearnConfig.steps
-    loops = [
-        step_on_batches(x, _draw(y, task.symmetry), steps) for x, y in zip(students, groups, strict=True)
-    ]
+    loops = [step_on_batches(x, _draw(group), steps) for x, group in zip(students, groups, strict=True)]
     for step, _ in enumerate(zip(*loops, strict=True), 1):
-        if way.startswith("FedAvg") and step % _AVERAGE_STEPS == 0:
-            average_students(students)
-    return [SiteModel(x, students[n % len(students)], task.symmetry, side) for n, x in enumerate(colours)]
+        if step % _AVERAGE_STEPS == 0:
+            _average_students(students)
+    models = [SiteModel(each, students[0], _SYMMETRY, SIDE) for each in colours]
+    return dict(zip(TRAINED_CLASSES, models, strict=True))
 
 
 @torch.no_grad()
-def _test(task: Task, models: Sequence[nn.Module]) -> tuple[list[float], list[float]]:
-    own_recalls: list[float] = []
-    lacking_recalls: list[float] = []
-    for model, train, test in zip(models, task.train, task.test, strict=True):
-        classes = (test.targets.bincount() >= _MIN_IMAGES).nonzero().flatten().tolist()
-        recalls = score_predictions(model(from_bytes(test.images)).argmax(1), test.targets, classes)
-        for label, recall in zip(classes, recalls, strict=True):
-            (own_recalls if label in train.targets else lacking_recalls).append(round(100 * (recall or 0), 2))
-    return own_recalls, lacking_recalls
+def _measure_recalls(model: nn.Module, test: Examples) -> dict[str, float]:
+    is_right = model(from_bytes(test.images)).argmax(1) == test.targets
+    labels = test.targets.unique().tolist()
+    return {_CLASSES[x]: round(100 * is_right[test.targets == x].double().mean().item(), 2) for x in labels}
 
 
-def _measure_recall(runs: Sequence[Outcome]) -> float:
-    return fmean(fmean(run.own + run.lacking) for run in runs)
-
-
-def _format_row(runs: Sequence[Outcome]) -> list[str]:
-    own_recalls = [recall for run in runs for recall in run.own]
-    lacking_recalls = [recall for run in runs for recall in run.lacking]
-    figures = [f"{fmean(x):.1f}" if x else "" for x in (own_recalls, lacking_recalls)]
-    by_seed = ", ".join(f"{_measure_recall([run]):.1f}" for run in runs)
-    return [runs[0].task, runs[0].layout, runs[0].way, f"{_measure_recall(runs):.1f}", *figures, by_seed]
-
-
-def _summarize(groups: Sequence[Sequence[Outcome]]) -> str:
-    """The mean is over the layouts that lack classes, and in which all ways have run."""
-    recalls: dict[str, dict[str, float]] = {}
-    for runs in groups:
-        recalls.setdefault(f"{runs[0].task}, {runs[0].layout}", {})[runs[0].way] = _measure_recall(runs)
-    whole_rows = [row for title, row in recalls.items() if len(row) == len(_WAYS) and "small" not in title]
-    if whole_rows:
-        title = f"mean of {len(whole_rows)}, without small"
-        recalls[title] = {way: fmean(row[way] for row in whole_rows) for way in _WAYS}
-
-    def format_cell(row: dict[str, float], way: str) -> str:
-        form = "**{:.1f}**" if row.get(way) == max(row.values()) else "{:.1f}"
-        return form.format(row[way]) if way in row else ""
-
-    rows = [[title, *(format_cell(row, way) for way in _WAYS)] for title, row in recalls.items()]
-    return table(["layout", *_WAYS], rows, left=1)
+def format_row(runs: Sequence[Outcome]) -> list[str]:
+    """Returns the means over the seeds of one site and way."""
+    first = runs[0]
+    recalls = {name: fmean(run.recalls[name] for run in runs) for name in first.recalls}
+    own = [name for name in recalls if name in TRAINED_CLASSES[first.site]]
+    missing = [name for name in recalls if name not in own]
+    means = [f"{fmean(recalls[name] for name in names):.0f}" for names in (recalls, own, missing)]
+    by_seed = ", ".join(f"{fmean(run.recalls.values()):.0f}" for run in runs)
+    return [first.site, first.way, *means, by_seed]
 
 
 def write_outcomes(outcomes: Sequence[Outcome], path: Path) -> None:
-    outcomes = sorted(outcomes, key=lambda x: (x.task, x.layout, _WAYS.index(x.way), x.seed))
+    outcomes = sorted(outcomes, key=lambda x: (x.site, _WAYS.index(x.way), x.seed))
     write_rows(path, outcomes)
-    groups = [list(runs) for _, runs in groupby(outcomes, lambda x: (x.task, x.layout, x.way))]
-    columns = ["task", "layout", "way", "all classes", "own", "lacking", "by seed"]
-    processors = " or ".join(sorted({run.processor for run in outcomes}))
+    rows = [format_row(list(runs)) for _, runs in groupby(outcomes, lambda x: (x.site, x.way))]
+    columns = ["site", "way", "all classes", "own classes", "missing classes", "all, by seed"]
+    machines = " or ".join(sorted({run.machine for run in outcomes}))
     write_page(
         path,
         "Sites that lack classes",
-        f"`python -m benchmarks.fitting.lacking TASK.npz` on {processors}.",
+        f"`python -m benchmarks.fitting.lacking RUN` on {machines}.",
         str(__doc__).split("\n\n")[-1].strip(),
-        _summarize(groups),
-        table(columns, [_format_row(runs) for runs in groups], left=3),
-        "[The tasks' images](../README.md#images-with-classes-and-masks) are public.",
+        table(columns, rows, left=2),
     )
 
 
-def main(
-    data: Path,
-    /,
-    layouts: tuple[str, ...] = _LAYOUTS,
-    ways: tuple[str, ...] = _WAYS,
-    seeds: tuple[int, ...] = (0, 1, 2),
-    turn: bool = True,
-    runs: Path = Path("runs/lacking"),
-    out: Path = _FILE,
-) -> None:
-    for flag, names, known_names in (("layouts", layouts, _LAYOUTS), ("ways", ways, _WAYS)):
-        if unknown_names := set(names) - set(known_names):
-            sys.exit(f"--{flag}: unknown {sorted(unknown_names)}; choose from {known_names}")
+def main(run: Path, /, seeds: tuple[int, ...] = (0, 1), out: Path = Path("fit_lacking.json")) -> None:
     torch.set_flush_denormal(True)
-    whole = replace(load_task(data, turn), symmetry=Symmetry(mirrors=turn, turns=turn))
-    finished = {(x.seed, x.layout, x.way) for x in read_rows(out, Outcome) if x.task == whole.name}
-    for seed, layout, way in product(seeds, layouts, ways):
-        if (seed, layout, way) in finished:
+    labs = dance.data.fetch("labs")
+    for seed, way in product(seeds, _WAYS):
+        outcomes = read_rows(out, Outcome)
+        if any((x.seed, x.way) == (seed, way) for x in outcomes):
             continue
-        say(f"layout {layout}, seed {seed}: {way}")
-        task = _take_classes(whole, layout)
+        say(f"seed {seed}: {way}")
         torch.manual_seed(seed)
-        root = runs / f"{task.name}-{layout}"
-        models = _learn_at_sites(task, seed, root) if way == _OURS else _train_rival(task, way)
-        outcome = Outcome(task.name, layout, way, seed, *_test(task, models), cpu_name())
-        write_outcomes([*read_rows(out, Outcome), outcome], out)
+        if way == _OURS:
+            models = {site: _learn(run, labs / site, seed) for site in _TESTED_SITES}
+        else:
+            models = _train_rival(labs, way)
+        for site in _TESTED_SITES:
+            recalls = _measure_recalls(models[site], _read_images(labs / site / "test"))
+            outcomes.append(Outcome(site, way, seed, recalls, describe_machine()))
+        write_outcomes(outcomes, out)
 
 
 if __name__ == "__main__":

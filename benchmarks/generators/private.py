@@ -23,9 +23,10 @@ import torch.nn.functional as F  # noqa: N812 - its usual name
 import tyro
 from torch import Tensor, nn
 
-import dance
+from benchmarks.findings import describe_machine
 from benchmarks.markdown import command_of, table, write_page
 from dance.data import ImageData, load
+from dance.data.sets.partitions import partition
 from dance.gan import RunConfig, load_generator, run
 from dance.gan.scores.usefulness import membership
 
@@ -111,6 +112,16 @@ def part_of(data: ImageData, count: int, seed: int) -> ImageData:
     return replace(data, images=data.images[chosen], labels=data.labels[chosen])
 
 
+def deal(data: ImageData, method: str, seed: int) -> dict[str, ImageData]:
+    """Returns the images of each node. A private run would leave a single set at one node."""
+    assert data.labels is not None
+    parts = partition(data.labels, method, 8, seed)
+    return {
+        f"node-{number}": replace(data, images=data.images[rows], labels=data.labels[rows])
+        for number, rows in enumerate(parts, 1)
+    }
+
+
 def measured(config: Config, data: ImageData, epsilon: float, seed: int) -> tuple[float, float, float]:
     """Returns the accuracy of a run, kB sent by a node, and the membership test's answer."""
     if config.images is not None:
@@ -119,14 +130,15 @@ def measured(config: Config, data: ImageData, epsilon: float, seed: int) -> tupl
         algorithm="moments",
         epsilon=epsilon,
         d_nodes=8,
-        partition=config.partition,
+        partition="folders",
         seed=seed,
         simulate=True,
         secure_sums=config.secure_sums,
     )
     lines: list[dict[str, Any]] = []
     with tempfile.TemporaryDirectory() as folder:
-        run(replace(settings, out=folder), data=data, progress=False, on_evaluation=lines.append)
+        nodes = deal(data, config.partition, seed)
+        run(replace(settings, out=folder), data=nodes, progress=False, on_evaluation=lines.append)
         generator = load_generator(folder)
     sent = sum(sum(kinds.values()) for node, kinds in lines[-1]["bytes_sent_by_node"].items() if node != "0")
     found = membership(generator.sample(5000), data)
@@ -156,7 +168,7 @@ def main(config: Config) -> None:
     columns = ["data", "epsilon", "accuracy, %", "each seed", "kB sent by a node", "members found"]
     if config.write:
         command = command_of(["python", "-m", "benchmarks.generators.private", *sys.argv[1:]])
-        command = f"`{command}`, dance {dance.__version__}, delta 0.00001 for each image."
+        command = f"`{command}` on {describe_machine()}. Delta is 0.00001 for each image."
         meaning = "Members found: how often a simple attack on the drawn images is right; 0.50 is guessing."
         write_page(
             RESULTS / f"{config.name}.md",

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 import dance
-from benchmarks.findings import RESULTS
+from benchmarks.findings import RESULTS, describe_machine
 from benchmarks.markdown import table, write_page
 from dance.data.sets.cells import SITES
 
@@ -62,8 +62,9 @@ def main() -> None:
         assert mean is not None
         rows.append([name, *mean.format_cells().values(), f"{max(row.kid for row in sites.values()):.3f}"])
     columns = ["samples", "KID", "coverage", "colour", "copies", "worst site's KID"]
-    origin = "`python -m benchmarks.generators.site_scores`; the means of the sites, with standard errors."
-    parts = [str(__doc__).strip(), origin, table(columns, rows, left=1)]
+    origin = f"`python -m benchmarks.generators.site_scores` on {describe_machine()}."
+    meaning = "Figures are the means of the sites, with standard errors."
+    parts = [str(__doc__).strip(), f"{origin} {meaning}", table(columns, rows, left=1)]
     write_page(RESULTS / "site_scores.md", "The sites' scores of spoiled images", *parts)
 
 

@@ -1,6 +1,6 @@
 """The codec of images beside libjpeg-turbo and zfp at equal bytes, on photographs and one thread.
 
-pip install scikit-image simplejpeg zfpy
+pip install 'scikit-image<0.27' simplejpeg zfpy
 python -m benchmarks.images.speed --out benchmarks/results/image_speed.json
 """
 

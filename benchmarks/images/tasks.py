@@ -14,9 +14,9 @@ from PIL import Image
 from torch import Tensor, nn
 from torch.nn import functional
 
-from benchmarks.paper.distances import compute_frechet_distance
-from benchmarks.paper.images import load_dataset
+from dance.data import load
 from dance.gan.common.pretrained import normalize_for_imagenet
+from dance.gan.scores.distances import measure_fid
 
 _STILLS = ("astronaut", "chelsea", "coffee", "ihc", "motorcycle_left")
 _NOISE_SIZE = 64
@@ -27,7 +27,7 @@ def crop_photographs(count: int, side: int) -> Tensor:
     """Returns seeded crops of five photographs that come with scikit-image, in [-1, 1]."""
     package = find_spec("skimage")
     if package is None or package.origin is None:
-        raise SystemExit("the photographs are missing: pip install scikit-image")
+        raise SystemExit("the photographs are missing: pip install 'scikit-image<0.27'")
     folder = Path(package.origin).with_name("data")
     stills = [np.array(Image.open(folder / f"{name}.png").convert("RGB")) for name in _STILLS]
     rng = np.random.default_rng(0)
@@ -69,7 +69,7 @@ class Garments(Task):
     mbps = 1.5
 
     def __init__(self) -> None:
-        pixels = (load_dataset("fashion-mnist").images[:4000] + 1) / 2
+        pixels = (load("fashion-mnist").images[:4000] + 1) / 2
         shades = functional.interpolate(pixels, 64, mode="bicubic").clamp(0, 1)
         dyes = 0.3 + 0.7 * torch.rand(len(shades), 3, 1, 1, generator=torch.Generator().manual_seed(0))
         self._test_images, self.images = (1 - 2 * shades * dyes).tensor_split([_TEST_IMAGES])
@@ -81,7 +81,7 @@ class Garments(Task):
         return torch.randn(len(real), _NOISE_SIZE)
 
     def score(self, samples: Tensor) -> float:
-        return compute_frechet_distance(_extract_features(samples), _extract_features(self._test_images))
+        return measure_fid(_extract_features(self._test_images), _extract_features(samples))
 
 
 class Photographs(Task):

@@ -12,6 +12,7 @@ import json
 import math
 import multiprocessing
 import os
+import sys
 import tempfile
 import time
 from collections.abc import Sequence
@@ -29,7 +30,7 @@ from torch.nn.functional import softplus
 
 from benchmarks.findings import describe_machine
 from benchmarks.images.tasks import Garments, Photographs, Task
-from benchmarks.markdown import spread, table, write_page
+from benchmarks.markdown import command_of, spread, table, write_page
 from benchmarks.testbed.namespaces import Testbed
 from dance.gan import attach
 
@@ -198,11 +199,11 @@ def main() -> None:
         Image.fromarray((127.5 * torch.cat(strips, dim=1) + 128).byte().permute(1, 2, 0).numpy()).save(
             picture, quality=90
         )
+    command = command_of(["python", "-m", "benchmarks.images.training", *sys.argv[1:]])
     write_page(
         options.out,
         "AC-GAN with the codec of images",
-        f"`python -m benchmarks.images.training` on {describe_machine()}. "
-        f"Median and range of {options.seeds} seeds.",
+        f"`{command}` on {describe_machine()}. Figures are medians over the seeds, with their range.",
         f"Two sites train at lag 1, with a round trip of {2e3 * _DELAY_S:g} ms and "
         f"{Garments.mbps:g} Mbit/s for garments, "
         f"or {Photographs.mbps:g} for photographs. Uncompressed training has a fast link. Bits are those of "

@@ -6,6 +6,9 @@
 Every library gets one thread and one matrix at a time, and allocates its results. dance and OpenZL verify one
 checksum, of the compressed bytes; ZipNN and zstd have none. A library that is not installed is left out. The
 exit code is 1 if one does not restore every bit.
+
+ZipNN 0.5.4 needs TorchScript, which torch 2.16 lacks. With that torch, delete the lines `@torch.jit.script`
+from its util_torch.py; the functions below them do not run here.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The speed of the main kernels on one CPU thread, beside the other libraries that are installed.
 
-    python -m benchmarks.kernels.performance    about three minutes
+    python -m benchmarks.kernels.performance    about two minutes
 
 It stores the measurements of `dance bench --peers` for the manual's plot, and those of `--ac-gan`, with
 tables, in benchmarks/results/cpu_<name of the CPU>_<instruction set>. `dance bench` itself covers the other

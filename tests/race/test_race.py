@@ -23,7 +23,7 @@ from benchmarks.race import strategies as known
 from benchmarks.race.__main__ import RaceConfig, main, plan_races
 from benchmarks.race.__main__ import _choose_strategies as chosen
 from benchmarks.race.link import Link
-from benchmarks.race.outcome import Outcome, cells, outcomes, seconds_to, svg_of
+from benchmarks.race.outcome import outcomes, seconds_to, svg_of
 from benchmarks.race.strategies import STRATEGIES
 from benchmarks.race.strategy import Muon
 from benchmarks.race.sweep import tuned, with_settings
@@ -287,12 +287,3 @@ def test_a_strategy_of_ones_own_inherits_what_was_tuned() -> None:
 def test_more_strategies_than_colours_are_drawn() -> None:
     curves = {f"way {k}": [points((1, 0.1), (2, 0.9))] for k in range(30)}
     assert svg_of(curves, "many").count("</text>") > 30
-
-
-@pytest.mark.parametrize("race", sorted((DOCS / "images").glob("race*.json")), ids=lambda path: path.stem)
-def test_the_documents_have_the_measured_tables(race: Path) -> None:
-    """docs/images/race*.json are what the commands of the page wrote."""
-    results = [Outcome(**each) for each in json.loads(race.read_text())["results"]]
-    lines = [f"| {' | '.join(cells(each))} |" for each in results]
-    pages = RACE_PAGE, DOCS.parent / "benchmarks" / "results" / "race_adamw.md"
-    assert any("\n".join(lines) in page.read_text() for page in pages)

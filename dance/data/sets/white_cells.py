@@ -80,10 +80,10 @@ def read_bccd(files: Files, labels: Files) -> Iterator[Cell]:
             yield Cell(field, CLASSES.index(row["Category"].lower()), 300, (x, y))
 
 
-def read_tecom(files: Files, part: int = 1, window: int = 120) -> Iterator[Cell]:
-    _, *rows = _read_rows(files, f"Class Labels of Dataset {part}.csv")
+def read_tecom(files: Files) -> Iterator[Cell]:
+    _, *rows = _read_rows(files, "Class Labels of Dataset 1.csv")
     for number, label, *_ in rows:
-        yield Cell(read_picture(files, f"Dataset {part}/{int(number):03}.bmp"), int(label) - 1, window)
+        yield Cell(read_picture(files, f"Dataset 1/{int(number):03}.bmp"), int(label) - 1, 120)
 
 
 def _read_rows(files: Files, path: str) -> list[list[str]]:

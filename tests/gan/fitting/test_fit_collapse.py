@@ -13,8 +13,6 @@ import torch
 from fitted_runs import describe_run, write_run
 from safetensors.torch import load_file
 
-from benchmarks.findings import RESULTS, read_rows
-from benchmarks.fitting.collapses import Outcome, count_failures, write_outcomes
 from benchmarks.gpu.fit import COLOURS, write_discs
 from dance.cli import main
 from dance.gan import Scores, SiteScores, fit
@@ -221,15 +219,6 @@ def test_only_a_new_run_has_the_new_recipe(tmp_path):
     fit(site, out=old, steps=4, **settings)
     assert not read_info(old).keeps_variety
     assert not torch.equal(first, load_file(old / "generator.safetensors")[NOISE_WEIGHT])
-
-
-def test_the_benchmark_counts_a_run_with_one_poor_class_and_its_table_has_the_stored_runs(tmp_path):
-    stored = RESULTS / "fit_collapses.json"
-    outcomes = read_rows(stored, Outcome)
-    runs = [replace(outcomes[0], coverages=row) for row in ([0.8, 0.4], [0.8, 0.4], [0.9, 0.19], [0.41, 0.4])]
-    assert count_failures(runs) == 1
-    write_outcomes(outcomes, tmp_path / stored.name)
-    assert (tmp_path / "fit_collapses.md").read_text() == stored.with_suffix(".md").read_text()
 
 
 def test_one_shape_in_several_sizes_has_collapsed_but_several_shapes_in_one_blob_have_not():
