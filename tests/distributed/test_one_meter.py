@@ -1,6 +1,8 @@
 """`dd.links()` shows the meters by which each method chooses."""
 
 import time
+from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -10,13 +12,19 @@ from torch import nn
 
 import dance
 import dance.distributed as dd
+from dance.bandwidth import LinkMeter
 from dance.gan.attached.links.link_rates import LinkReport
 from dance.local_sgd import LocalSGD
+from dance.lowrank.rate import _StepTimer
 from dance.policy import Auto, Fixed, PerLayer
 
 pytestmark = pytest.mark.processes
 STEPS = 12
 SLOW_MBPS = 0.01
+OBSERVE = LinkMeter.observe
+READ_STEP = _StepTimer.read
+# The meters then know only what `show_link` tells them, and nothing of this machine's speed.
+ignore_real_deliveries = patch.object(LinkMeter, "observe", lambda *_: None)
 
 
 def train(model, optimizer, after_step):
@@ -36,9 +44,15 @@ def show_link(mbps):
     """Fills the meters that `dd.links()` shows with the deliveries of a link of ``mbps``."""
     for meter in dd.links().values():
         for _ in range(30):
-            meter.observe(10_000_000, 80 / mbps)
+            OBSERVE(meter, 10_000_000, 80 / mbps)
 
 
+def read_steady_step(timer, bits):
+    return replace(READ_STEP(timer, bits), seconds=0.1, arithmetic_s=0.001)
+
+
+@ignore_real_deliveries
+@patch.object(_StepTimer, "read", read_steady_step)
 def list_rates(rank, mbps):
     model, optimizer = make_model()
     ddp = nn.parallel.DistributedDataParallel(model)
@@ -60,6 +74,7 @@ def test_lowrank_takes_its_rate_from_the_meters_that_are_shown():
     assert fast_rates[-1] > slow_rates[-1]
 
 
+@ignore_real_deliveries
 def read_local_sgd(rank):
     model, optimizer = make_model()
     local = LocalSGD(model, every="auto", delay=0)
@@ -137,6 +152,7 @@ def test_a_gan_probes_upwards_only_from_a_lower_bound(is_lower_bound, mbps):
     assert report.assumed_mbps == mbps
 
 
+@ignore_real_deliveries
 def choose_automatically(rank, mbps, wrap):
     auto = Auto()
     policy = wrap(auto)
