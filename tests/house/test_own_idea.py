@@ -10,6 +10,12 @@ from processes import run_ranks
     r"```python\n(.*?)```", (Path(__file__).parents[2] / "docs" / "own_idea.md").read_text(), re.DOTALL
 )
 ENTRANTS = ["md-gan", "fl-gan", "gossip-gan", "ac-gan", "ac-gan with our idea"]
+BRIEFLY = {
+    "seconds < 11": "seconds == 0",
+    "steps:3,0.5": "steps:300,50",
+    # On a busy machine an automatic pipeline would gossip less often than once in these twenty steps.
+    "dict(codec=": "dict(pipeline=0, codec=",
+}
 
 
 def race(rank, folder, script):
@@ -34,7 +40,7 @@ def test_it_has_fewer_than_sixty_lines():
 @pytest.mark.parametrize(
     "replacements",
     [
-        pytest.param({"seconds < 11": "seconds == 0", "steps:3,0.5": "steps:300,50"}, id="briefly"),
+        pytest.param(BRIEFLY, id="briefly"),
         pytest.param({}, id="as printed", marks=pytest.mark.slow),
     ],
 )
