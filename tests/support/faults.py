@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import os
 import signal
+import threading
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from multiprocessing.connection import Connection
 from typing import Any
 
-from processes import HANGS_S, dump_stacks, forkserver, prepare
+from processes import HANGS_S, dump_stacks, forkserver, prepare, wait_for
 
 # The `timeout_s` of members that may be killed, but never freeze: no pause of a busy machine is so long.
 SILENCE_S = HANGS_S / 6
@@ -83,6 +84,25 @@ def nodes(function: Callable[..., Any], *first: int) -> Iterator[Nodes]:
         yield running
     finally:
         running.close()
+
+
+def watch_for_return(members: Any, port: int) -> Callable[[], None]:
+    """Returns a function that waits until node 0, which admits the sites of a GAN, has seen one ask to join.
+
+    Each node reads the heartbeats by itself, so `members.waiting` of another node may be a second ahead.
+    All nodes call this once they are in the run.
+    """
+    import torch.distributed as dist
+
+    store = dist.TCPStore("127.0.0.1", port)
+
+    def watch() -> None:
+        wait_for(members.waiting)
+        store.set("a site is seen", "")
+
+    if members.node == 0:
+        threading.Thread(target=watch, daemon=True).start()
+    return lambda: wait_for(lambda: store.check(["a site is seen"]))
 
 
 def _run(function: Callable[..., Any], port: int, node: int, pipe: Connection) -> None:

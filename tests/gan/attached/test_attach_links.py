@@ -11,7 +11,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from own_gans import BATCH, adams, d_loss, descend, mlp
-from processes import run_once, wait_for
+from processes import run_once
 
 from dance.bandwidth import Trace
 from dance.distributed.members import Members
@@ -124,12 +124,13 @@ def test_a_long_history_keeps_evenly_spaced_rows_and_the_present_step():
 def lose_a_site(port, node, say, hear):
     members = Members(dist.TCPStore("127.0.0.1", port), node, range(3), timeout_s=faults.SILENCE_S)
     gan, train_epoch = build(**METHODS["ac-gan"], members=members, main_has_data=True, links="20mbit,2ms")
+    await_return = faults.watch_for_return(members, port)
     for epoch in range(gan.epoch, 4):
         train_epoch()
         if node == 1 and epoch < 2:
             say("pauses")
             if hear() == "await a site":
-                wait_for(members.waiting)
+                await_return()
     stats = gan.stats()
     gan.close()
     say((stats["nodes"], gan.history[-1]["step"], stats["round_trip_s"]))

@@ -9,6 +9,7 @@ from itertools import count, islice
 import pytest
 import simulated_gpu
 import torch
+from late_sites import excuse_only_stopped_sites, stop_site
 from own_gans import descend
 from processes import run_ranks, wait_for
 from torch import nn
@@ -193,13 +194,14 @@ def stop_near_the_end(rank, folder):
     """Site 2 holds the last batches of an epoch until site 1 is in the next one."""
     g, d = nn.Linear(1, 1), nn.Linear(1, 1)
     g_sgd, d_sgd = (torch.optim.SGD(network.parameters(), 0.0) for network in (g, d))
+    excuse_only_stopped_sites(folder)
     gan = attach(g, d, g_sgd, d_sgd, method="ac-gan", pipeline=2, extra_steps=8, patience_s=0.5)
     for epoch in range(2):
         for _, fake in gan.samples(range(4) if rank else None, lambda _: torch.ones(1, 1)):
             descend(g_sgd, fake.sum())
             (folder / f"{rank} {epoch}").touch()
             if rank == 2:
-                wait_for((folder / "1 1").exists)
+                stop_site(rank, until=folder / "1 1")
     gan.close()
     return gan.step
 

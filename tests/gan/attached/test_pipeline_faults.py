@@ -11,6 +11,7 @@ import faults
 import pytest
 import torch
 import torch.distributed as dist
+from late_sites import excuse_only_stopped_sites, stop_site
 from own_gans import BATCH, adams, d_loss, descend, mlp
 from processes import run_ranks, wait_for
 
@@ -33,6 +34,7 @@ def script(main_has_data, pause_at, port, node, say, hear):
     steps = []
     try:
         gan = attach(g, d, g_adam, d_adam, method="ac-gan", pipeline=LAG, **options)
+        await_return = faults.watch_for_return(members, port)
         for epoch in range(gan.epoch, EPOCHS):
             for index, fake in gan.samples(
                 range(STEPS) if node or main_has_data else None, lambda _: gan.randn(BATCH, 4)
@@ -40,7 +42,7 @@ def script(main_has_data, pause_at, port, node, say, hear):
                 if (node, index) == (1, pause_at) and epoch < 2:
                     say("pauses")
                     if hear() == "await a site":
-                        wait_for(members.waiting)
+                        await_return()
                 if epoch < EPOCHS - 1:
                     descend(d_adam, d_loss(d(torch.randn(BATCH, 3)), d(fake.detach())))
                 descend(g_adam, -d(fake).mean())
@@ -190,6 +192,7 @@ def train_with_a_late_site(rank, main_has_data, lag, stop_step, return_step, fol
     g.load_state_dict({"weight": torch.ones(1, 1), "bias": torch.zeros(1)})
     g_sgd, d_sgd = (torch.optim.SGD(network.parameters(), 0.0) for network in (g, d))
     options = {"main_has_data": main_has_data, "every": 1, "codec": "none", "patience_s": 0.5}
+    excuse_only_stopped_sites(folder)
     gan = attach(g, d, g_sgd, d_sgd, method="ac-gan", pipeline=lag, **options)
     d[0].bias.data.fill_(rank)
     has_paused = False
@@ -204,7 +207,7 @@ def train_with_a_late_site(rank, main_has_data, lag, stop_step, return_step, fol
                 (folder / f"end {gan.epoch + 8}").touch()
             if rank == 2 and gan.step >= stop_step and not has_paused:
                 has_paused = True
-                wait_for((folder / "return").exists)
+                stop_site(rank, until=folder / "return")
     gan.close()
     return gan.step, gan.stats()["step_shares"], d[0].bias[0].item()
 
@@ -251,6 +254,7 @@ def train_with_patience(rank, is_late_between_epochs, folder):
     if rank == 0:
         g_sgd.register_step_pre_hook(lambda *_: used.append(bool(g.weight.grad[2].any())))
     options = {"codec": "none", "every": 1, "patience_s": 0.3, "checkpoints": folder}
+    excuse_only_stopped_sites(folder)
     gan = attach(g, d, g_sgd, d_sgd, method="ac-gan", pipeline=4, **options)
     unsaved_steps = []
     for epoch in range(3):
@@ -259,11 +263,11 @@ def train_with_patience(rank, is_late_between_epochs, folder):
             if rank == 1 and (epoch == 2 if is_late_between_epochs else gan.step >= 20):
                 (folder / "return").touch()
             if rank == 2 and gan.step >= 5 and not is_late_between_epochs:
-                wait_for((folder / "return").exists)
+                stop_site(rank, until=folder / "return")
         if rank == 1 and not any(folder.glob(f"*-{gan.step:08d}/rank-0001.json")):
             unsaved_steps.append(gan.step)
         if rank == 2:
-            wait_for((folder / "return").exists)
+            stop_site(rank, until=folder / "return")
     gan.close()
     return gan.step, unsaved_steps, round(gan.step * gan.stats()["step_shares"][2]), sum(used)
 
