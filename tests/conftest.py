@@ -50,6 +50,13 @@ def one_thread() -> Iterator[None]:
     torch.set_num_threads(threads)
 
 
+@pytest.fixture(autouse=True, scope="module")
+def _the_same_draws_in_every_run() -> None:
+    """What a test draws without a seed depends neither on chance nor on the earlier files of its worker."""
+    if torch := sys.modules.get("torch"):
+        torch.default_generator.manual_seed(processes.SEED)
+
+
 _CURVES: dict[frozenset[str], bytes] = {}
 
 

@@ -223,6 +223,7 @@ def make_mistakes(rank, world):
         "encode": define("Encoding", encode=lambda self, x: fail()),
     }.items():
         group = dist.new_group(timeout=timedelta(seconds=HANGS_S))
+        dist.barrier()  # both have connected
         try:
             dd.all_reduce(torch.ones(NUMEL), codec=codec, group=group)
         except Exception as error:

@@ -25,6 +25,7 @@ from typing import Any
 _SLOWDOWN = max(1, round(os.getloadavg()[0] / (2 * (os.cpu_count() or 1))))
 # Only a test that hangs takes so long. Set the variable for a debugger.
 HANGS_S = float(os.environ.get("DANCE_HANGS_S", 180 * _SLOWDOWN))
+SEED = 7_405_318_926_104  # of torch, unless a test sets one; dance would warn of a short one at several sites
 _DUMP_S = 30.0  # for hanging ranks to write their stacks; a frozen one never does
 # Imported once for all ranks. DistributedDataParallel and optimizers import torch._dynamo: 2 s a process.
 _PRELOADED = ["pytest", "torch._dynamo", "dance.ddp", "dance.elastic", "dance.gossip", "dance.local_sgd"]
@@ -65,11 +66,12 @@ def forkserver() -> ForkServerContext:
 
 
 def prepare(stacks: Path | None = None) -> None:
-    """Begins a forked process: one thread, and its stacks in a file, or stderr, at a crash and at SIGUSR1."""
+    """Begins a forked process: one thread, `SEED`, and stacks in a file or stderr at a crash and SIGUSR1."""
     import torch
 
     gc.freeze()  # a collection would copy every page of the fork server
     torch.set_num_threads(1)
+    torch.default_generator.manual_seed(SEED)
     file = 2 if stacks is None else os.open(stacks, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     faulthandler.enable(file)
     faulthandler.register(signal.SIGUSR1, file)
@@ -179,6 +181,10 @@ def _work(
             world_size=world_size,
             timeout=timedelta(seconds=2 * HANGS_S),
         )
+        # A rank that ended at once would fail a peer which has yet to see that they are connected.
+        store = dist.FileStore(str(folder / "connected"))
+        store.set(str(rank), "")
+        store.wait([str(peer) for peer in range(world_size)], timedelta(seconds=2 * HANGS_S))
         # By value: torch would share the memory of tensors, which ends with this process.
         pipe.send_bytes(pickle.dumps((function(rank, *args), None)))
     except BaseException:
