@@ -10,7 +10,6 @@ import lzma
 import pickle
 import re
 import shutil
-import socket
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -20,6 +19,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from ports import reserved_port
 from processes import HANGS_S, run_ranks
 from released import (
     attached,
@@ -293,11 +293,10 @@ def test_invitations_keep_their_ranks_and_admit_a_new_key(
 ) -> None:
     pytest.importorskip("asyncssh")
     monkeypatch.chdir(tmp_path)
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        invitations.restore(release / "invitations", probe.getsockname()[1])
-    assert generators.dance("invite", "hub.invitation", "south", "--withdraw", "south") == 0
     Path("rank.py").write_text("import os\nprint(os.environ['RANK'])\n")
-    with ExitStack() as stack:
+    with reserved_port() as port, ExitStack() as stack:
+        invitations.restore(release / "invitations", port)
+        assert generators.dance("invite", "hub.invitation", "south", "--withdraw", "south") == 0
         started = []
         for name in invitations.SITES:
             command = [sys.executable, "-m", "dance", "join", f"{name}.invitation", "rank.py"]

@@ -18,6 +18,7 @@ from typing import Any
 from unittest import mock
 
 import pytest
+from ports import reserved_port
 from processes import HANGS_S
 
 asyncssh = pytest.importorskip("asyncssh")
@@ -33,9 +34,8 @@ from dance.sites.tunnel import CONTROL, DATA, STORE, STRIPES, End, Pipe  # noqa:
 
 
 class Run:
-    def __init__(self, folder: Path) -> None:
-        with socket.create_server(("127.0.0.1", 0)) as probe:
-            self.address = f"127.0.0.1:{probe.getsockname()[1]}"
+    def __init__(self, folder: Path, port: int) -> None:
+        self.address = f"127.0.0.1:{port}"
         self.folder, self.ends = folder, list[End]()
         self.files = invitation.create(folder, self.address, ["a", "b"], {"b": 2})
 
@@ -63,8 +63,8 @@ class Run:
 
 @asynccontextmanager
 async def started() -> AsyncIterator[tuple[Run, Any, Any, Any]]:
-    with TemporaryDirectory() as folder:  # a short path, for Unix sockets
-        run = Run(Path(folder))
+    with TemporaryDirectory() as folder, reserved_port() as port:  # a short path, for Unix sockets
+        run = Run(Path(folder), port)
         try:
             hub, a, b = [await run.start(name) for name in ("hub", "a", "b")]
             await until(lambda: a.plan.started and b.plan.started)
@@ -382,11 +382,13 @@ async def test_a_site_goes_through_the_proxy_and_says_what_it_answers() -> None:
 
 @in_loop
 async def test_a_hub_whose_port_is_taken_names_it_and_leaves_no_task() -> None:
-    with TemporaryDirectory() as folder:
-        run = Run(Path(folder))
-        host, port = invitation.split_address(run.address)
+    with TemporaryDirectory() as folder, reserved_port() as port:
+        run = Run(Path(folder), port)
         tasks = asyncio.all_tasks()
-        with socket.create_server((host, port)), pytest.raises(DanceError, match=f"port {port}.*stop the"):
+        with (
+            socket.create_server(("127.0.0.1", port)),
+            pytest.raises(DanceError, match=f"port {port}.*stop the"),
+        ):
             await run.start("hub")
         assert asyncio.all_tasks() == tasks
         await run.stop(await run.start("hub"))  # the remedy helps
