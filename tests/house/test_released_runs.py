@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import os
 import shutil
-import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -17,6 +16,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from ports import reserved_port
 from processes import HANGS_S
 from released import archives, repeats
 from released.run_states import State, read_earlier, read_present
@@ -193,9 +193,8 @@ def test_each_machine_converts_its_own_files(run: Path, tmp_path: Path) -> None:
             if not is_own:
                 path.unlink()
     command = [sys.executable, "-m", "dance", "train", "--resume", "run", "--rounds", "9", "--no-simulate"]
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        group = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(probe.getsockname()[1]), "WORLD_SIZE": "3"}
-    with ExitStack() as stack:
+    with reserved_port() as port, ExitStack() as stack:
+        group = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), "WORLD_SIZE": "3"}
         started = []
         for rank, machine in enumerate(machines):
             variables = os.environ | group | {"RANK": str(rank)}
