@@ -216,7 +216,7 @@ def count(folder: str, said: Any) -> None:
 def test_a_kill_at_any_moment_loses_no_saved_step(tmp_path: Path) -> None:
     context = forkserver()
     generator = random.Random(0)
-    said = context.Value("q", 0)
+    said = context.Value("q", 0, lock=False)  # a killed process would never release a lock
     for _ in range(10):
         before = said.value
         process = context.Process(target=count, args=(str(tmp_path), said))
