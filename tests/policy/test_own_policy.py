@@ -131,9 +131,10 @@ def _train(rank: int) -> list[list[str]]:
 
 def _disagree(rank: int) -> list[str]:
     errors = []
-    for codecs in (("int8", "sign"), ("int8", "none")):
+    # Only the ranks of the second case wait for each other until a timeout.
+    for codecs, group in [(("int8", "sign"), dist.new_group()), (("int8", "none"), impatient_group(3))]:
         with pytest.raises((dance.DanceError, RuntimeError, ValueError)) as error:
-            _reduce(ByRank(*codecs), 3, group=impatient_group(3))
+            _reduce(ByRank(*codecs), 3, group=group)
         errors.append(str(error.value))
         dist.barrier()
     return errors
