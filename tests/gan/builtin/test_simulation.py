@@ -190,7 +190,7 @@ def test_a_policy_sees_the_simulated_rate(tmp_path: Path) -> None:
             rates.append(send.rate_mbps)
             return "int8"
 
-    train_in(tmp_path, QUIET, codecs={"gossip": Watching()}, links="3mbit", rounds=40)
+    train_in(tmp_path, QUIET, codecs={"gossip": Watching()}, links="3mbit", compute="20ms", rounds=40)
     assert rates[-1] == pytest.approx(3.0, rel=0.05)
 
 
