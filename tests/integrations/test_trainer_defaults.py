@@ -232,6 +232,43 @@ def test_the_loaders_that_a_script_takes_from_its_trainer_are_shards():
     assert direct(run_machines, evaluate_by_hand, (1, 1), {}) == [([28, 28], list(range(8)))] * 2
 
 
+def add_up_in_evaluation(rank):
+    from transformers import Trainer, TrainerCallback
+
+    def add_up(value):
+        total = torch.tensor(float(value))
+        dist.all_reduce(total)
+        return float(total)
+
+    def compute_metrics(prediction):
+        return {"count": add_up(len(prediction.label_ids)), "mean": add_up(5) / dist.get_world_size()}
+
+    class Ranks(TrainerCallback):
+        def on_evaluate(self, args, state, control, metrics, **_):
+            found.append((metrics["eval_count"], metrics["eval_mean"], add_up(1), dist.get_rank()))
+
+    found = []
+    members = make_members("attach per_machine")
+    args = arguments(max_steps=1, eval_strategy="steps", eval_steps=1)
+    trainer = Trainer(
+        Scored(), args, None, rows(8), rows(7), compute_metrics=compute_metrics, callbacks=[Ranks()]
+    )
+    dance.attach(trainer, members=members)
+    trainer.train()
+    trainer.evaluate()
+    return found
+
+
+class Scored(Net):
+    def forward(self, x, labels):
+        return {**super().forward(x, labels), "scores": x}
+
+
+def test_a_sum_within_an_evaluation_counts_each_example_once_and_callbacks_have_all_ranks():
+    found = direct(run_machines, add_up_in_evaluation, (1, 1), {})
+    assert found == [[(7, 5, 2, rank)] * 2 for rank in range(2)]
+
+
 @pytest.mark.parametrize("script", [run_loop, run_trainer])
 @pytest.mark.parametrize("entrance", ["attach per_machine", "gradients from_env", "every from_env"])
 def test_another_machine_is_the_main_process_if_the_run_ends_without_the_first(script, entrance):

@@ -45,6 +45,7 @@ class World(dist.ProcessGroup):
     Attributes:
         collectives: The rounds of the attached run.
         serves_trainer: A trainer's script may make a call at one machine alone, which a round would end.
+        is_alone: Whether the group has only this rank, while each rank evaluates all examples.
     """
 
     def __init__(self, board: Board, ranks: Sequence[int], name: str) -> None:
@@ -52,12 +53,16 @@ class World(dist.ProcessGroup):
         self.board = board
         self.collectives: Collectives | None = None
         self.serves_trainer = False
+        self.is_alone = False
         self._name = name
+        self._own_operations = Operations(board, [board.presence.placement.rank])
         self._operations = Operations(board, ranks)
         self._checkpoint_ranks = CheckpointRanks(board)
 
     @property
     def operations(self) -> Operations:
+        if self.is_alone:
+            return self._own_operations
         return self._checkpoint_ranks.find(per_host=self.serves_trainer) or self._operations
 
     def rank(self) -> int:
@@ -156,7 +161,7 @@ class World(dist.ProcessGroup):
     def allgather(self, outputs: Sequence[_Tensors], inputs: _Tensors, opts: object = None) -> dist.Work:  # type: ignore[override]
         for copies, values in zip(outputs, inputs, strict=True):
             is_single = self.serves_trainer and len(copies) == 1  # a Trainer's world_size is 1
-            if is_single or _is_ddp_being_built():
+            if is_single or self.is_alone or _is_ddp_being_built():
                 for copy in copies:
                     copy.copy_(values)
             else:

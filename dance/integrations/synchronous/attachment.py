@@ -34,11 +34,12 @@ class SynchronousAttachment(Attachment):
     With `dance.attach`, each machine is a node, and the script gets the ranks, collectives and sharded
     loaders of DDP. Epochs become the number of steps that DDP would take, so a run reads fewer examples while
     a machine is away. An evaluation over a prepared loader or ``get_eval_dataloader()`` then lacks that
-    machine's examples, but ``trainer.evaluate`` and ``trainer.predict`` read all examples at each rank. With
-    ``load_best_model_at_end``, a machine that lacks the best checkpoint copies the weights from another. A
-    further Trainer in the script is a single process. Within a Trainer's own methods, such as
-    ``compute_loss``, ``args.world_size`` is 1, and only torch.distributed reaches the other ranks.
-    ``torch.distributed.checkpoint`` writes a whole checkpoint at each machine, so give each its own folder.
+    machine's examples, but ``trainer.evaluate`` and ``trainer.predict`` read all examples at each rank, whose
+    default group then has no other, except in callbacks. With ``load_best_model_at_end``, a machine that
+    lacks the best checkpoint copies the weights from another. A further Trainer in the script is a single
+    process. Within a Trainer's own methods, such as ``compute_loss``, ``args.world_size`` is 1, and only
+    torch.distributed reaches the other ranks. ``torch.distributed.checkpoint`` writes a whole checkpoint at
+    each machine, so give each its own folder.
 
     With `dance.integrations.attach` and ``Members.from_env()``, each process is a node, whose trainer is a
     single process; its ``process_index`` is the node's number. This also takes streams, different data at

@@ -120,13 +120,11 @@ class Ranks:
             view = View.read().disconnect()
         else:
             view = self.launched if self.world is dist.group.WORLD else self.launched.disconnect()
-        was_local = self._is_local
-        self._is_local = is_local
-        try:
-            with view.applied():
-                return original(*args, **kwargs)
-        finally:
-            self._is_local = was_local
+        with PatchSet() as patches, view.applied():
+            patches.set(self, "_is_local", is_local)
+            if self.world is not None and not is_local:  # as for a callback of an evaluation
+                patches.set(self.world, "is_alone", False)
+            return original(*args, **kwargs)
 
     def _gather(self, original: Callable[[object], object], values: object) -> object:
         assert self.world is not None

@@ -32,9 +32,7 @@ from dance.integrations.synchronous.ranks import Ranks, View
 from dance.integrations.transformers_members import keep_main_process, save_checkpoints_here
 
 _REQUIRED_ATTRIBUTES = (
-    "_finalize_training",
     "_save_checkpoint",
-    "_load_optimizer_and_scheduler",
     "get_batch_samples",
     "get_resumed_dataloader",
     "set_initial_training_values",
@@ -80,7 +78,6 @@ class _TrainerAttachment(SynchronousAttachment):
         super().__init__(replace(options, save=self._save_for_quorum), node_type)
         self._trainer = trainer
         self._ranks = Ranks(trainer.accelerator, options.members, follows_world=node_type.follows_world)
-        self._final_nodes: tuple[int, ...] = ()
         self._whole_eval_loaders: dict[str, object] = {}
         self._checkpoint: str | None = None
         self._is_in_step = False
@@ -90,16 +87,13 @@ class _TrainerAttachment(SynchronousAttachment):
         self._shared_folder = Path(args.output_dir)
         node_folder = checkpoints.get_node_folder(args.output_dir, options.members.node)
         self.patches.set(args, "output_dir", str(node_folder))
-        for name in ("save_state", "save_metrics"):  # they expect the folder, also before any checkpoint
-            self.patches.before(trainer, name, self._make_folder)
-        self._callback = _Callback(self._start, self._end_step)
+        self._callback = _Callback(self._start, self._end_step, self._share_best_model)
         self.patches.insert(trainer.callback_handler, "callbacks", 0, self._callback)
         self.patches.after(trainer.callback_handler, "on_step_end", self._skip_own_weights)
         self.patches.wrap(trainer, "train", self._train)
         self.patches.wrap(trainer, "set_initial_training_values", self._plan_steps)
         self.patches.wrap(trainer, "get_resumed_dataloader", lambda _, loader, _num_batches: loader)
         self.patches.wrap(trainer, "get_batch_samples", self._get_batch_samples)
-        self.patches.wrap(trainer, "_load_optimizer_and_scheduler", self._load_optimizer)
         self.patches.wrap(trainer, "_save_checkpoint", self._save_checkpoint)
         self.patches.wrap(trainer, "log", self._log)
         self.patches.wrap(trainer.accelerator, "backward", self._backward)
@@ -108,8 +102,7 @@ class _TrainerAttachment(SynchronousAttachment):
         keep_main_process(self.patches)
         if self._ranks.world is not None:
             self._connect_ranks()
-        main_process = MainProcess(trainer.accelerator, options.members, self.patches)
-        self.patches.after(trainer, "train", lambda: main_process.elect(self._final_nodes))
+        self._main_process = MainProcess(trainer.accelerator, options.members, self.patches)
 
     def _connect_ranks(self) -> None:
         """The script and its callbacks reach all ranks, while the trainer computes as a single process."""
@@ -127,15 +120,13 @@ class _TrainerAttachment(SynchronousAttachment):
             self.patches.wrap(Trainer, name, self._evaluate_whole)
             self._ranks.keep_local(self.patches, Trainer, name)
             self._ranks.show(self.patches, trainer, name)  # the loop of a subclass has the shards of DDP
-        if trainer.args.load_best_model_at_end:
-            self.patches.before(trainer, "_finalize_training", self._forget_others_checkpoint)
-            self.patches.before(trainer.callback_handler, "on_train_end", self._share_best_model)
 
     def _evaluate_whole(
         self, original: Callable[..., object], trainer: Trainer, *args: object, **kwargs: object
     ) -> object:
         """Evaluates all examples at this rank, so that none is missing while a machine is away."""
         with PatchSet() as patches, View().applied():
+            patches.set(self._ranks.world, "is_alone", True)  # or a sum would count them once for each rank
             # With persistent workers a trainer keeps its loaders, and those of the script are shards.
             patches.set(
                 trainer, "_eval_dataloaders", self._whole_eval_loaders if trainer is self._trainer else {}
@@ -164,13 +155,16 @@ class _TrainerAttachment(SynchronousAttachment):
             raise ValueError("attach: this node has left its members; make new ones, and a new trainer")
         if resume_from_checkpoint is True:
             resume_from_checkpoint = self._find_checkpoint()
+        self._checkpoint = str(resume_from_checkpoint) if resume_from_checkpoint else None
         try:
             result = original(resume_from_checkpoint, *args, **kwargs)
         except BaseException:
             self._close()  # while the exception is handled, so that the run does not count as finished
             raise
         if self._node is not None:
-            self._final_nodes = self._node.final_nodes
+            self._main_process.elect(self._node.final_nodes)
+        if self._trainer.is_world_process_zero():  # ``save_metrics`` expects it, also without any checkpoint
+            Path(self._trainer.args.output_dir).mkdir(parents=True, exist_ok=True)
         self._close()
         return result
 
@@ -194,6 +188,8 @@ class _TrainerAttachment(SynchronousAttachment):
                 raise ValueError(f"attach: with members a stream without a length needs {name}='steps'")
         if self._checkpoint is not None:
             self._resume(node, self._checkpoint)
+        if not self._settings.members.machine.is_delegate:  # it does not learn of later checkpoints
+            trainer.state.best_model_checkpoint = None
 
     # ------------------------------------------------------------------------------------------------- steps
 
@@ -280,10 +276,6 @@ class _TrainerAttachment(SynchronousAttachment):
 
     # ------------------------------------------------------------------------------------------- checkpoints
 
-    def _make_folder(self) -> None:
-        if self._trainer.is_world_process_zero():
-            Path(self._trainer.args.output_dir).mkdir(parents=True, exist_ok=True)
-
     def _find_checkpoint(self) -> str | None:
         """Returns the latest complete checkpoint of any node that this one can see; of several, its own."""
         folders = [Path(self._trainer.args.output_dir)]
@@ -301,10 +293,6 @@ class _TrainerAttachment(SynchronousAttachment):
             report.say(f"{folders[0]} has no checkpoint; this node starts from the others' state, or anew")
             return None
         return str(max(steps, key=steps.__getitem__))
-
-    def _load_optimizer(self, original: Callable[..., None], folder: str | None) -> None:
-        self._checkpoint = folder
-        original(folder)
 
     def _resume(self, node: Node, folder: str) -> None:
         node_state = checkpoints.read(folder)
@@ -333,14 +321,9 @@ class _TrainerAttachment(SynchronousAttachment):
         original(model, trial)
         self._node.record_checkpoint()
 
-    def _forget_others_checkpoint(self) -> None:
-        """A further rank of a machine knows only the best checkpoint from before its last resume."""
-        if not self._settings.members.machine.is_delegate:
-            self._trainer.state.best_model_checkpoint = None
-
     def _share_best_model(self) -> None:
-        assert self._ranks.world is not None
-        agreements.share_best_model(self._trainer, self._ranks.world, self._settings.members.machine)
+        if self._ranks.world is not None and self._trainer.args.load_best_model_at_end:
+            agreements.share_best_model(self._trainer, self._ranks.world, self._settings.members.machine)
 
     def _save_for_quorum(self, _step: int) -> None:
         trainer = self._trainer
@@ -352,15 +335,21 @@ class _TrainerAttachment(SynchronousAttachment):
 class _Callback(TrainerCallback):  # type: ignore[misc]
     """Reports the events of the trainer that the adapter needs, before all other callbacks."""
 
-    def __init__(self, start: Callable[[Iterable[Any]], None], end_step: Callable[[], None]) -> None:
+    def __init__(
+        self, start: Callable[[Iterable[Any]], None], end_step: Callable[[], None], end: Callable[[], None]
+    ) -> None:
         self._start = start
         self._end_step = end_step
+        self._end = end
 
     def on_train_begin(self, *_: object, train_dataloader: Iterable[Any], **_objects: object) -> None:
         self._start(train_dataloader)
 
     def on_step_end(self, *_: object, **_objects: object) -> None:
         self._end_step()
+
+    def on_train_end(self, *_: object, **_objects: object) -> None:
+        self._end()
 
 
 class _Decisions:
