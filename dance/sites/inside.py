@@ -62,7 +62,16 @@ def tunnel_gloo(network: int, invited_rank: int) -> None:
     address = get_rank_address(network, invited_rank)
 
     @wraps(original_init)
-    def init(self: Any, store: Store, rank: int, size: int, timeout: timedelta = _TIMEOUT) -> None:
+    def init(
+        self: Any,
+        store: Store,
+        rank: int,
+        size: int,
+        timeout: timedelta = _TIMEOUT,
+        enable_reconfigure: bool = False,
+    ) -> None:
+        if enable_reconfigure:
+            raise DanceError("an invited run cannot reconfigure a group; use dance's Members instead")
         with _LOCK:
             earlier_ports = _list_listening_ports(address)
             options, timeout = gloo_options(timeout, address)

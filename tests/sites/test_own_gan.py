@@ -10,7 +10,7 @@ from test_commands import Sites, log, logs, sites  # noqa: F401 - a fixture
 
 from dance.cli import main
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = pytest.mark.processes
 
 
 def test_the_shortest_example_trains_at_invited_sites(sites: Sites) -> None:  # noqa: F811
