@@ -80,13 +80,13 @@ def _simulate(run: RunConfig, parts: Sequence[NodeData], first_round: int) -> tu
     from dance.gan.attached.base.codecs import Codecs
     from dance.gan.builtin.recipes import choose_codec, choose_recipe
     from dance.gan.builtin.simulate.network import Network
-    from dance.gan.builtin.simulate.nodes import Site, build_hub
+    from dance.gan.builtin.simulate.nodes import Node, Site
     from dance.gan.builtin.simulate.rounds import ModelParallel
 
     recipe = choose_recipe(run, [len(part) for part in parts])
     network = Network(run)
     network.codecs = Codecs(choose_codec(run, recipe))
-    hub = build_hub(run, parts[0].shape[1:])
+    hub = Node(run, parts[0].shape[1:])
     sites = {number: Site(run, part, number, 1.0) for number, part in enumerate(parts, 1)}
     for site in sites.values():
         hub.g_node.fits.update(site.g_node.fits)

@@ -130,7 +130,7 @@ def _build_script(shell: str) -> str:
         if has_subcommands:
             subparsers[command] = parser.add_subparsers()
     script: str = shtab.complete(root, shell)
-    # With -o default, bash completes file names if there is no other candidate (`dance compare runs/<Tab>`).
+    # With -o default, bash completes file names if there is no other candidate (`dance evaluate runs/<Tab>`).
     return script.replace("\ncomplete ", "\ncomplete -o default ")
 
 

@@ -1,4 +1,4 @@
-"""The command `dance evaluate`, and the same evaluation at the end of `dance train --judge`.
+"""The command `dance evaluate`.
 
 `dance.gan.builtin.output.judging` computes the scores. It is imported late, so that `--help` does not load
 torch.
@@ -87,19 +87,6 @@ examples:
     if config.sheet is not None:
         write_file(Path(config.sheet), evaluation.sheet())
     return 0
-
-
-def evaluate_finished_run(folder: Path, device: str) -> None:
-    """Prints the evaluation of a finished run, and keeps it in the run's folder unless the run is private."""
-    from dance.base.files import write_file
-    from dance.gan.builtin.output import judging
-    from dance.gan.builtin.output.report import EVALUATION
-
-    print()
-    evaluation = judging.evaluate(folder, device=device)
-    _print_table(evaluation)
-    if not evaluation.private:
-        write_file(folder / EVALUATION, (json.dumps(evaluation.to_json(), indent=2) + "\n").encode())
 
 
 def _print_table(evaluation: Judged) -> None:

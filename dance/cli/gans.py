@@ -13,8 +13,7 @@ from typing import ClassVar
 
 from dance.base import slurm
 from dance.base.launch import EXIT_INTERRUPTED
-from dance.cli.evaluate import evaluate_finished_run
-from dance.cli.parsing import build_config, parse, read_flags
+from dance.cli.parsing import build_config, read_flags
 from dance.gan.builtin.config import RunConfig, under_torchrun
 from dance.gan.builtin.config.named_settings import read_config_file, read_setting_names
 
@@ -27,11 +26,9 @@ class TrainConfig:
     invitation: str | None = None
     """File from `dance invite`: train across sites through the hub's one open port. The hub gives the
     settings; a site gives --data (docs/sites.md)."""
-    judge: bool = False
-    """At the end, score the generator by DINOv2 and test it for copies, as `dance evaluate` does."""
     run: RunConfig = field(default_factory=RunConfig)
 
-    help_groups: ClassVar = {"most used": ("invitation",), "output": ("config", "judge")}
+    help_groups: ClassVar = {"most used": ("invitation",), "output": ("config",)}
 
 
 def train(arguments: list[str]) -> int:
@@ -51,9 +48,7 @@ examples:
   torchrun --nproc-per-node 5 -m dance train --d-nodes 4 --out runs/first"""
     flags, explicit_settings = _parse_train_flags(arguments, description)
     if flags.invitation is None:
-        return _run_training(flags.run, explicit_settings, judge=flags.judge)
-    if flags.judge:
-        raise ValueError("--judge does not go with --invitation; run `dance evaluate` on the hub's folder")
+        return _run_training(flags.run, explicit_settings)
     return _train_invited(Path(flags.invitation), flags.run, explicit_settings)
 
 
@@ -70,7 +65,7 @@ def _parse_train_flags(arguments: list[str], description: str) -> tuple[TrainCon
     return replace(flags, run=run_config), {*values, *read_setting_names(path)}
 
 
-def _run_training(config: RunConfig, explicit_settings: Collection[str], *, judge: bool) -> int:
+def _run_training(config: RunConfig, explicit_settings: Collection[str]) -> int:
     """Trains on this machine or under torchrun, prints the results, and returns the exit code."""
     from dance.base.transcript import mute
     from dance.cli.run_summary import print_interruption, print_summary
@@ -78,16 +73,10 @@ def _run_training(config: RunConfig, explicit_settings: Collection[str], *, judg
 
     if not config.simulate:
         slurm.export_unless_sweep()
-    if judge and os.environ.get("RANK", "0") == "0":
-        from dance.gan.scores.features import check_judge
-
-        check_judge()  # If DINOv2 is unavailable, this fails now rather than after hours of training.
     result = run(config, named=explicit_settings, choose=True)
     mute()  # If the terminal was closed meanwhile, further output is discarded.
     if result.summary:  # Under torchrun only node 0 has it.
         print_summary(result.summary, result.folder, result.interrupted)
-        if judge and not result.interrupted:
-            evaluate_finished_run(result.folder, config.device)
     elif result.interrupted and os.environ.get("LOCAL_RANK", "0") == "0":  # once per machine
         print_interruption(result.rounds, result.folder)
     return EXIT_INTERRUPTED if result.interrupted else 0
@@ -106,13 +95,8 @@ def _train_invited(file: Path, config: RunConfig, explicit_settings: Collection[
 
 
 def compare(arguments: list[str]) -> int:
-    """Compares finished runs if the first argument is a folder; otherwise it first trains the methods."""
     from dance.gan.builtin.compare import command
 
-    if arguments and not arguments[0].startswith("-"):
-        folders_config = parse(command.FoldersConfig, "dance compare", command.FOLDERS, arguments)
-        command.compare_folders(folders_config)
-        return 0
     flags = read_flags(command.CompareConfig, "dance compare", command.DESCRIPTION, arguments)
     was_interrupted = command.compare(build_config(command.CompareConfig, flags), arguments, set(flags))
     return EXIT_INTERRUPTED if was_interrupted else 0

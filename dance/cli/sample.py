@@ -79,8 +79,8 @@ examples:
     if config.number < 1:
         raise ValueError(f"--number: expected at least 1, got {config.number}")
     from dance.gan.common.devices import choose_device
+    from dance.gan.common.settings import PRIVATE
     from dance.gan.fitting.card import locate_outer_card
-    from dance.gan.fitting.config import PRIVATE
     from dance.gan.sampling import FILE_FORMATS, add_output
     from dance.gan.styled.crossing import check_all_classes
     from dance.gan.styled.runs import read_info

@@ -9,13 +9,12 @@ from dance.base.write_text import make_stdout_lenient
 from dance.gan.builtin.config.named_settings import setting_types
 from dance.gan.builtin.launch.sharing import read_data_file, read_settings_file
 from dance.gan.builtin.run import train
-from dance.gan.common.ranks import find_exit_code
+from dance.gan.common.ranks import find_exit_code, preload_engine
 
 
 def preload(*_: str) -> None:
     """Does once for all ranks what each would do at its start."""
-    import_module("torch._dynamo")  # the first optimizer would
-    import_module("dance.gan.attached.saving.checkpoints")  # `attach` would
+    preload_engine()
     import_module("dance.gan.builtin.training")
 
 

@@ -255,17 +255,16 @@ def test_a_run_its_export_and_its_samples_have_the_same_figures(
         save(photos(20, seed, (3, 20, 30)), Path("photos", name))
     flags = "--conditional" if layout == "split" else "--partition folders"
     flags += " --algorithm md-gan --model mlp --simulate --d-nodes 2 --rounds 2 --evaluate-images 20"
-    assert main(f"train --data photos --image-size 8 --image-channels 1 {flags} --out a --judge".split()) == 0
+    assert main(f"train --data photos --image-size 8 --image-channels 1 {flags} --out a".split()) == 0
+    assert main(["evaluate", "a"]) == 0
     assert "against 20 real images of photos" in capsys.readouterr().out
-    kept = json.loads(Path("a/evaluation.json").read_text())
     assert main(["sample", "a", "-n", "500", "--out", "a.npz"]) == 0
     capsys.readouterr()
     sources = ["a", "a/checkpoints/round-00000002", "a.npz"]
     assert main(["evaluate", *sources, "--json", "--sheet", "sheet.png"]) == 0
     printed = json.loads(capsys.readouterr().out)
-    assert printed["rows"] == dict.fromkeys(sources, kept["rows"]["a"])
-    assert printed["real"] == kept["real"]
-    assert evaluate(load_generator("a"), "photos").rows["source 0"].kid == kept["rows"]["a"]["kid"]
+    assert printed["rows"] == dict.fromkeys(sources, printed["rows"]["a"])
+    assert evaluate(load_generator("a"), "photos").rows["source 0"].kid == printed["rows"]["a"]["kid"]
     assert Image.open("sheet.png").height > 4 * 56
     if layout == "nodes":  # as at a hub, which has only the test images
         for name in parts:

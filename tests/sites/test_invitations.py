@@ -190,7 +190,6 @@ def test_every_setting_is_shared_or_known_to_stay_local() -> None:
     local = {"data", "partition", "out", "resume", "public_test"}
     local |= {"threads", "device", "timeout"}
     simulated = {"simulate", "links", "compute", "stragglers", "stack"}
-    simulated |= {"evaluate_megabytes"}
     assert {each.name for each in fields(RunConfig)} - {*SHARED} == local | simulated
 
 

@@ -14,18 +14,16 @@ from torch import Tensor, nn
 
 from dance.distributed.exchange import Traffic
 from dance.gan.attached.base.rules import Layout
-from dance.gan.attached.saving.outside import Players, Progress, save_rank
+from dance.gan.attached.saving.outside import Progress, save_rank
 from dance.gan.builtin.adaptive import find_switch_round
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.flat_state import load_generator, load_optimizer
-from dance.gan.builtin.models.build import build_discriminator
 from dance.gan.builtin.models.state import D_STATE, G_STATE, add_prefix, strip_prefix
 from dance.gan.builtin.models.weights import list_trained, load_weights
-from dance.gan.builtin.optimizers import make_optimizer
 from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.output.usage import Usage
 from dance.gan.builtin.process import say
-from dance.gan.builtin.step import GNode
+from dance.gan.builtin.step import GNode, build_players
 
 
 def migrate_run(
@@ -50,8 +48,8 @@ def _migrate_rank(
     image_shape: Sequence[int],
 ) -> None:
     g_node = GNode(config, image_shape)
-    discriminator = build_discriminator(config, image_shape, g_node.device)
-    d_optimizer = make_optimizer(config.d_optimizer, discriminator, config.learning_rates()[1], config)
+    players = build_players(g_node, None, image_shape)
+    _, discriminator, _, d_optimizer = players
     tensors = saved.tensors
     if "w" in tensors:
         _load_generators(g_node, folder, tensors, config)
@@ -78,7 +76,6 @@ def _migrate_rank(
         if step >= switch_round:
             target /= layout
             step -= switch_round
-    players = Players(g_node.network, discriminator, g_node.optimizer, d_optimizer)
     progress = Progress(step, objects, has_halved_sectors=config.acgan.sectors)
     save_rank(target, rank, layout, players, progress)
 

@@ -15,13 +15,11 @@ from dance.gan.attached import AttachedGan
 from dance.gan.builtin.config import HUB
 from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.builtin.output.reports import find_next_pause
-from dance.gan.builtin.output.rows import REPORT, Row, build_row, count_megabytes, write_sent
+from dance.gan.builtin.output.rows import KINDS, REPORT, Row, build_row, is_spent, write_sent
 from dance.gan.builtin.session import Session
 
 _MAX_ROW_NBYTES = 1 << 16
 _PROGRESS_S = 0.25
-# The names in summary.json, by the engine's kind of tensor.
-_KINDS = {"sample": "image", "discriminator": "gossip", "swap": "model"}
 
 
 class Pauses:
@@ -114,12 +112,7 @@ class Pauses:
         return not meeting.may_begin(round_index, lambda: self._gan.stats()["nodes"]) or self._is_spent()
 
     def _is_spent(self) -> bool:
-        config = self._config
-        if config.virtual_seconds is not None and self._session.usage.seconds >= config.virtual_seconds:
-            return True
-        return (
-            config.megabytes is not None and count_megabytes([self._make_row()], config) >= config.megabytes
-        )
+        return is_spent(self._config, lambda: [self._make_row()], self._session.usage.seconds)
 
     def end_step(self, d_loss: SupportsFloat, g_loss: SupportsFloat) -> None:
         self._losses = (d_loss, g_loss)
@@ -153,7 +146,7 @@ class Pauses:
     def _make_row(self) -> Row:
         stats = self._count_traffic()
         node = self._session.node
-        codecs = {_KINDS.get(kind, kind): codec for kind, codec in stats["codecs"].items() if kind != "input"}
+        codecs = {KINDS.get(kind, kind): codec for kind, codec in stats["codecs"].items() if kind != "input"}
         links = stats.get("links", {})
         rates = {(node, peer): link["mbps"] for peer, link in links.items() if not link["is_lower_bound"]}
         losses = None if self._losses is None else (float(self._losses[0]), float(self._losses[1]))

@@ -11,19 +11,21 @@ Wherever the two nodes are, a round is::
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 
 from dance.codecs.packet import derive_seed
+from dance.gan.attached.saving.outside import Players
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.d_node import DNode, Inputs
 from dance.gan.builtin.data.batches import Batches
 from dance.gan.builtin.data.node_data import NodeData
 from dance.gan.builtin.hub import Generators
-from dance.gan.builtin.models.build import build_generator, is_custom
+from dance.gan.builtin.models.build import build_discriminator, build_generator, is_custom
 from dance.gan.builtin.models.growing import grow
 from dance.gan.builtin.models.painter import Fit
 from dance.gan.builtin.optimizers import Average, make_optimizer, set_rate
@@ -99,11 +101,24 @@ def build_d_node(config: RunConfig, data: NodeData, node: int, batch_size: int |
     return PainterNode(config, batches) if config.paints else DNode(config, batches)
 
 
-def train_round(g_node: GNode, d_node: DNode, round_index: int) -> None:
+def build_players(g_node: GNode, d_node: DNode | None, image_shape: Sequence[int]) -> Players:
+    """Returns the networks and optimizers of a node. A hub has no `DNode`, and gets an untrained network."""
+    if d_node is not None:
+        return Players(g_node.network, d_node.discriminator, g_node.optimizer, d_node.optimizer)
+    config = g_node.config
+    discriminator = build_discriminator(config, image_shape, g_node.device)
+    _, rate = config.learning_rates()
+    d_optimizer = make_optimizer(config.d_optimizer, discriminator, rate, config)
+    return Players(g_node.network, discriminator, g_node.optimizer, d_optimizer)
+
+
+def train_round(
+    g_node: GNode, d_node: DNode, round_index: int, randn: Callable[..., Tensor] = torch.randn
+) -> None:
     """Trains a whole GAN on one node for a round."""
     if isinstance(d_node, PainterNode):
         g_node.fits[d_node.node] = d_node.fit
-    inputs = d_node.draw_inputs(round_index)
+    inputs = d_node.draw_inputs(round_index, randn)
     fakes = g_node.generate(inputs, d_node.node)
     d_node.train(round_index, fakes, inputs)
     fakes.backward(d_node.compute_feedback(fakes, inputs))  # type: ignore[no-untyped-call]

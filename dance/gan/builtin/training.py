@@ -8,26 +8,24 @@ from pathlib import Path
 
 import torch
 from torch import Tensor, nn
-from torch.optim import Optimizer
 
 from dance.codecs.packet import derive_seed
 from dance.gan.attached import AttachedGan, attach
-from dance.gan.attached.saving.outside import Players, load_rank
+from dance.gan.attached.saving.outside import load_rank
 from dance.gan.builtin import hub
 from dance.gan.builtin.adaptive import SECOND_ROWS, Decision, find_saved_row, find_switch_round
 from dance.gan.builtin.config import HUB
 from dance.gan.builtin.d_node import read_orders
 from dance.gan.builtin.flat_state import pack_generator
-from dance.gan.builtin.models.build import build_discriminator, net_shape
+from dance.gan.builtin.models.build import net_shape
 from dance.gan.builtin.models.losses import choose_loss
 from dance.gan.builtin.models.weights import list_trained, read_weights
-from dance.gan.builtin.optimizers import make_optimizer
 from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.builtin.painting import PainterNode, decode_fit, encode_fit
 from dance.gan.builtin.pauses import Pauses
 from dance.gan.builtin.recipes import choose_codec, choose_recipe, matches_images, sends_orders, weigh_sites
 from dance.gan.builtin.session import Session
-from dance.gan.builtin.step import GNode, build_d_node
+from dance.gan.builtin.step import GNode, build_d_node, build_players
 from dance.gan.common.torch_defaults import seeded
 
 
@@ -93,6 +91,7 @@ class _Rank:
         self.number = session.node if config.has_hub else session.node + 1
         self.g_node = GNode(config, self.shape)
         self.d_node = build_d_node(config, parts[self.number - 1], self.number) if self.number else None
+        self.players = build_players(self.g_node, self.d_node, self.shape)
         self.decision = Decision(config)
 
     def train(
@@ -123,9 +122,7 @@ class _Rank:
 
     def load(self, checkpoints: Path) -> None:
         """Takes the state in which another row has ended, if this rank has saved one."""
-        discriminator, d_optimizer = self._find_discriminator()
-        players = Players(self.g_node.network, discriminator, self.g_node.optimizer, d_optimizer)
-        progress = load_rank(checkpoints, self.session.node, players)
+        progress = load_rank(checkpoints, self.session.node, self.players)
         if progress is not None:
             self.g_node.load_state_dict(progress.objects["g_node"])
             self.decision.load_state_dict(progress.objects["decision"])
@@ -144,12 +141,8 @@ class _Rank:
             generator = weighted = hub.WeightedGenerator(generator, weighting)
         if is_served and sends_orders(config):
             generator = hub.OrderedGenerator(generator, partial(read_orders, config))
-        discriminator, d_optimizer = self._find_discriminator()
         gan = attach(
-            generator,
-            discriminator,
-            self.g_node.optimizer,
-            d_optimizer,
+            *self.players._replace(generator=generator),
             **vars(recipe),
             codec=choose_codec(config, recipe),
             links=config.links,
@@ -163,14 +156,6 @@ class _Rank:
         if weighted is not None:
             gan.add_generator_loss(weighted.compute_loss)
         return gan, is_served
-
-    def _find_discriminator(self) -> tuple[nn.Module, Optimizer]:
-        if self.d_node is not None:
-            return self.d_node.discriminator, self.d_node.optimizer
-        config = self.config
-        discriminator = build_discriminator(config, self.shape, self.g_node.device)
-        _, rate = config.learning_rates()
-        return discriminator, make_optimizer(config.d_optimizer, discriminator, rate, config)
 
     def _find_weight(self) -> float:
         return weigh_sites(self.config, self.session.data.parts)[self.number - 1] if self.number else 1.0

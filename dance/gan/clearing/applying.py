@@ -17,8 +17,8 @@ from dance.data.common.reading import reading
 from dance.errors import DanceError
 from dance.gan.clearing.drawn_set import DrawnSet
 from dance.gan.clearing.verdict import Verdict, parse_verdict, read_verdict, store_verdict
+from dance.gan.common.settings import PRIVATE
 from dance.gan.fitting.card import CARD, STATE, Origin, find_card, read_origin, read_section, renew_checks
-from dance.gan.fitting.config import PRIVATE
 
 _EARLIER_CARD = "earlier-card.txt"
 

@@ -26,9 +26,9 @@ from dance.gan.clearing.verdict import Verdict, read_verdict, store_verdict
 from dance.gan.clearing.views import Samples, extract_features, read_batches
 from dance.gan.common.pretrained import FrozenResNet, resnet18
 from dance.gan.common.rows import join_rows
+from dance.gan.common.settings import PRIVATE
 from dance.gan.common.torch_defaults import plain_torch
 from dance.gan.fitting.card import Origin, OriginSite, find_card
-from dance.gan.fitting.config import PRIVATE
 from dance.gan.scores.copies import MIN_RELIABLE_IMAGES
 
 

@@ -3,9 +3,10 @@
 pretrained                the files of pretrained networks; ResNet-18 for training, and DINOv2 for scores
 muon, filters             Muon's arithmetic; a blur against chequerboards
 trees                     nested values, such as batches and the arguments of a generator
-pictures, page            grids of images and curves; the template of reports
+pictures, page            grids of images, and charts; the template of reports
 trained                   a trained generator, and its export
 devices, torch_defaults   the flag --device; torch's global settings and seeds for a block of code
+settings                  flags, their refusals, and the names of a run's subfolders
 ranks                     how the processes of one machine begin and end
 rows                      joins the results of a loop with large temporary tensors
 """

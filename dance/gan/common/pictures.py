@@ -1,4 +1,4 @@
-"""The pictures of a run: a grid of images and the curves of its metrics, as PNG bytes.
+"""The pictures of a run: grids of images, and charts, as PNG bytes.
 
 A *sheet* is a grid of images. Pillow and matplotlib are optional, so functions import them.
 """
@@ -8,22 +8,21 @@ from __future__ import annotations
 import io
 import math
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from itertools import cycle, groupby, islice
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
+from dance.base import charts
 from dance.base.write_text import escape_invisible
 from dance.data.common.images import shorten_name
 
 if TYPE_CHECKING:
     import torch
-    from matplotlib.axes import Axes
     from matplotlib.figure import Figure
     from PIL.Image import Image as PilImage
     from PIL.ImageFont import FreeTypeFont
 
-_Curve = list[tuple[int, float]]  # points (round, value)
 
 # The minimum side of a tile. Smaller images are enlarged by bicubic interpolation, as an 8 x 8 digit drawn as
 # squares is hard to recognise.
@@ -31,14 +30,10 @@ _TILE_PIXELS = 56
 # The height of a grid's title, and the gap between two grids.
 _TITLE_PIXELS = 26
 _NAME_PIXELS = 18  # of the line with a class above each column
-_TRAFFIC_TITLE = "sent by all nodes, MB"
-# Colours that people with any colour vision can tell apart (Okabe and Ito).
-_COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
 _GREY = "#888888"
 _GAP = 4  # pixels between tiles, and beside a title
 _TITLE_FONT_SIZE = 14
 _NAME_FONT_SIZE = 11
-_MAX_MARKERS = 40  # a curve with this many points is only a line
 _COLUMNS = 8
 _MAX_CLASSES = 12  # that have a column each
 
@@ -150,26 +145,6 @@ def _load_font(size: int) -> FreeTypeFont:
     return ImageFont.truetype(f"{matplotlib.get_data_path()}/fonts/ttf/DejaVuSans.ttf", size)
 
 
-def _new_figure(width: float, height: float) -> Figure:
-    """Returns a figure of this size in inches, which needs neither pyplot nor a display."""
-    from matplotlib.backends.backend_agg import FigureCanvasAgg
-    from matplotlib.figure import Figure
-
-    figure = Figure(figsize=(width, height), dpi=110, layout="constrained")
-    FigureCanvasAgg(figure)
-    return figure
-
-
-def _png(figure: Any) -> bytes:
-    """Returns a figure as PNG, with a grid and without the frame at top and right."""
-    for axes in figure.axes:
-        axes.grid(alpha=0.25)
-        axes.spines[["top", "right"]].set_visible(False)
-    buffer = io.BytesIO()
-    figure.canvas.print_png(buffer)  # savefig draws everything twice
-    return buffer.getvalue()
-
-
 def are_points(image_shape: Sequence[int]) -> bool:
     """Returns whether images of this shape are points in the plane."""
     return tuple(image_shape) == (1, 1, 2)
@@ -177,87 +152,30 @@ def are_points(image_shape: Sequence[int]) -> bool:
 
 def scatter_png(points: torch.Tensor, real: torch.Tensor | None = None, title: str = "") -> bytes:
     """Returns the PNG of points (n, 1, 1, 2) in the square [-1, 1], over real ones in grey."""
-    figure = _new_figure(6, 6)
-    axes = figure.subplots()
-    for cloud, colour, size in ((real, _GREY, 2), (points, _COLOURS[0], 4)):
-        if cloud is not None:
-            x, y = cloud.detach().cpu().float().flatten(1).T.tolist()
-            axes.scatter(x, y, s=size, alpha=0.3, color=colour, linewidths=0)
-    axes.set_title(title, loc="left", fontsize=11)
-    axes.set(xlim=(-1.1, 1.1), ylim=(-1.1, 1.1), aspect="equal")
-    return _png(figure)
+
+    def plot(figure: Figure) -> None:
+        axes = figure.subplots()
+        for cloud, colour, size in ((real, _GREY, 2), (points, charts.COLOURS[0], 4)):
+            if cloud is not None:
+                x, y = cloud.detach().cpu().float().flatten(1).T.tolist()
+                axes.scatter(x, y, s=size, alpha=0.3, color=colour, linewidths=0)
+        axes.set(title=title, xlim=(-1.1, 1.1), ylim=(-1.1, 1.1), aspect="equal")
+
+    return figure_png(plot, 6, 6)
 
 
-def curves_png(lines: Sequence[Mapping[str, Any]]) -> bytes:
-    """Returns the PNG of the metrics over rounds: losses, score, FID, bytes with and without codecs."""
-    from matplotlib.ticker import MaxNLocator
+def figure_png(plot: Callable[[Figure], None], width: float, height: float) -> bytes:
+    """Returns what ``plot`` draws into a figure of this size in inches, in the style of the reports."""
+    from matplotlib.backends.backend_agg import FigureCanvasAgg
+    from matplotlib.figure import Figure
 
-    raw_curve = _read_curve(lines, "raw_bytes", scale=1e-6)
-    loss_curves = {"discriminator": _read_curve(lines, "d_loss"), "generator": _read_curve(lines, "g_loss")}
-    panels = {
-        "losses": loss_curves,
-        "score (higher is better)": {"score": _read_curve(lines, "score")},
-        "FID (lower is better)": {"FID": _read_curve(lines, "fid")},
-    }
-    if any(megabytes > 0 for _, megabytes in raw_curve):
-        panels[_TRAFFIC_TITLE] = _read_traffic_curves(lines)
-    panels = {title: curves for title, curves in panels.items() if any(curves.values())}
-    if not panels:
-        panels = {"losses": loss_curves}  # it will say "not measured"
-
-    rows = 2 if len(panels) == 4 else 1
-    columns = len(panels) // rows
-    figure = _new_figure(3 + 4 * columns, 3.5 * rows)  # the last panel has its legend beside it
-    subplots = figure.subplots(rows, columns, squeeze=False).flatten()
-    for axes, (title, curves) in zip(subplots, panels.items(), strict=True):
-        _draw_panel(axes, title, curves)
-        if title == _TRAFFIC_TITLE:
-            marker = "o" if len(raw_curve) < 2 else ""  # one point has no line
-            rounds, values = zip(*raw_curve, strict=True)
-            axes.plot(rounds, values, "--", color=_GREY, label="uncompressed", marker=marker, ms=4)
-            axes.set_yscale("log")
-            axes.legend(frameon=False, loc="center left", bbox_to_anchor=(1.0, 0.5))
-        axes.set_xlabel("round")
-        axes.xaxis.set_major_locator(MaxNLocator(integer=True))
-    return _png(figure)
-
-
-def _read_traffic_curves(lines: Sequence[Mapping[str, Any]]) -> dict[str, _Curve]:
-    """Returns the megabytes sent in total and, if several kinds of message matter, by kind."""
-    bytes_by_kind: Mapping[str, float] = lines[-1].get("bytes_sent_by_kind") or {}
-    # The largest first, without those of less than a thousandth of all bytes.
-    kinds = sorted(bytes_by_kind, key=lambda kind: -bytes_by_kind[kind])
-    kinds = [kind for kind in kinds if bytes_by_kind[kind] * 1000 > sum(bytes_by_kind.values())]
-    curves = {"all": _read_curve(lines, "bytes_sent", scale=1e-6)}
-    if len(kinds) > 1:
-        for kind in kinds:
-            curves[kind] = _read_curve(lines, "bytes_sent_by_kind", kind, scale=1e-6)
-    return curves
-
-
-def _read_curve(lines: Sequence[Mapping[str, Any]], *keys: str, scale: float = 1.0) -> _Curve:
-    """Returns the scaled value under these nested keys, from every line that has it."""
-    points = []
-    for line in lines:
-        value: Any = line
-        for key in keys:
-            value = value.get(key) if isinstance(value, Mapping) else None
-        if value is not None and "round" in line:
-            points.append((int(line["round"]), float(value) * scale))
-    return points
-
-
-def _draw_panel(axes: Axes, title: str, curves: Mapping[str, _Curve]) -> None:
-    axes.set_title(title, loc="left", fontsize=11)
-    curves = {label: points for label, points in curves.items() if points}
-    for colour, (label, points) in zip(cycle(_COLOURS), curves.items(), strict=False):
-        marker = "o" if len(points) < _MAX_MARKERS else ""
-        rounds, values = zip(*points, strict=True)
-        axes.plot(rounds, values, color=colour, label=label, marker=marker, ms=4)
-    if len(curves) > 1:
-        axes.legend(frameon=False)
-    if not curves:
-        axes.text(0.5, 0.5, "not measured", color=_GREY, ha="center", va="center", transform=axes.transAxes)
+    buffer = io.BytesIO()
+    with charts.use_style():
+        figure = Figure((width, height), dpi=110, layout="constrained")
+        plot(figure)
+        canvas = FigureCanvasAgg(figure)
+        canvas.print_png(buffer)  # type: ignore[no-untyped-call]  # savefig draws everything twice
+    return buffer.getvalue()
 
 
 def columns_for(num_classes: int, about: int = _COLUMNS) -> int:

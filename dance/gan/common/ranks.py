@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from importlib import import_module
 
 from dance.base.launch import EXIT_DIVERGED, EXIT_INTERRUPTED, EXIT_PEERS_LOST, launch, launch_forks
 from dance.base.transcript import say
@@ -16,6 +17,12 @@ MAX_RESTARTS = 3  # of a process that the system has killed
 def choose_launcher(device: str) -> Callable[..., bool]:
     """Forks share one start, but cannot use CUDA if an import has asked for a GPU."""
     return launch_forks if choose_device(device, 0).type == "cpu" else launch
+
+
+def preload_engine() -> None:
+    """Imports once for all forks what each would import at its start."""
+    import_module("torch._dynamo")  # the first optimizer would
+    import_module("dance.gan.attached.saving.checkpoints")  # `attach` would
 
 
 def find_exit_code(work: Callable[[], object], *, explains_divergence: bool = False) -> int:

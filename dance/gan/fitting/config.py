@@ -9,8 +9,8 @@ from typing import ClassVar
 from dance.data.common.value_range import check_range
 from dance.data.scans.slices import CT_WINDOW
 from dance.data.sites.layout import FOLDER_OPTIONS, Layout
+from dance.gan.common.settings import format_flag
 
-PRIVATE = "private"  # the subfolder of a run with what must stay at the site
 HUB_SETTINGS = (
     *("steps", "image_size", "pad", "ct_window", "batch_size", "labels", "mirror", "turn", "seed"),
     *("evaluate", "masks", "share_generator"),
@@ -86,9 +86,9 @@ class FitConfig(Layout):
         for name, (least, most) in _LIMITS.items():
             value = getattr(self, name)
             if type(value) is not int or not least <= value <= most:
-                raise ValueError(f"{name_flag(name)}: expected {least} to {most:,}, got {value!r}")
+                raise ValueError(f"{format_flag(name)}: expected {least} to {most:,}, got {value!r}")
         for name in ("image_range", "ct_window"):
-            check_range(name_flag(name), getattr(self, name))
+            check_range(format_flag(name), getattr(self, name))
         super().check()
         names = self.site_names
         are_names = all(isinstance(name, str) and name.strip() for name in names)
@@ -104,7 +104,3 @@ class FitConfig(Layout):
             raise ValueError("no images; give a folder for each site, as in: dance fit clinic-a clinic-b")
         if self.invitation is not None and len(self.folders) > 1:
             raise ValueError(f"--invitation: is for one site, got {len(self.folders)} folders; invite each")
-
-
-def name_flag(setting: str) -> str:
-    return "--" + setting.replace("_", "-")

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from dance.base.files import write_private_file
 from dance.data.common.reading import reading
-from dance.gan.fitting.config import PRIVATE
+from dance.gan.common.settings import PRIVATE
 from dance.gan.styled.runs import RunInfo
 
 

@@ -7,11 +7,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from dance.base.write_text import quote_for_shell
+from dance.gan.common.settings import BEST
 from dance.gan.fitting.history import History
 from dance.gan.scores.at_sites.table import Scores, SiteScores
 from dance.gan.styled import Generator
 from dance.gan.styled.crossing import join_names
-from dance.gan.styled.runs import BEST, RunInfo
+from dance.gan.styled.runs import RunInfo
 from dance.gan.styled.variety import Collapse, find_collapses
 
 _LOW_COVERAGE = 0.25

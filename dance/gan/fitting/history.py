@@ -8,9 +8,10 @@ from pathlib import Path
 
 from dance.base.records import convert
 from dance.data.common.reading import reading
+from dance.gan.common.settings import BEST
 from dance.gan.fitting.findings import Findings
 from dance.gan.scores.at_sites.table import Scores, SiteScores
-from dance.gan.styled.runs import BEST, DESCRIPTION, RunInfo, read_info
+from dance.gan.styled.runs import DESCRIPTION, RunInfo, read_info
 
 HISTORY = "scores.json"
 _MAX_SCORE = 100.0  # the KID of normalized features is at most 16

@@ -13,7 +13,8 @@ from dance.base.launch import EXIT_INTERRUPTED
 from dance.base.transcript import say
 from dance.errors import DanceError
 from dance.gan.common.ranks import MAX_RESTARTS
-from dance.gan.fitting.config import HUB_SETTINGS, FitConfig, name_flag
+from dance.gan.common.settings import check_accepted
+from dance.gan.fitting.config import HUB_SETTINGS, FitConfig
 from dance.gan.fitting.consents import Consents
 from dance.gan.fitting.folders import read_folders
 from dance.gan.fitting.preparing import RANK_MODULE, Work, find_earlier_run, prepare_machine
@@ -121,8 +122,8 @@ class _FitJob(Job):
         for name, value in settings.items():
             own_value = getattr(self._config, name)
             is_own_choice = name in ("evaluate", "share_generator") or (name == "masks" and not own_value)
-            if name in self._flags and own_value != value and not is_own_choice:
-                raise ValueError(f"{name_flag(name)}: the hub's run has {value}, not {own_value}; drop it")
+            if name in self._flags and not is_own_choice:
+                check_accepted(name, value, own_value)
         config = replace(self._config, **settings)
         config.check()
         return config

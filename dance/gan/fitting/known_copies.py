@@ -8,14 +8,15 @@ from pathlib import Path
 
 from dance.base.write_text import quote_for_shell
 from dance.data.common.reading import reading
+from dance.gan.common.settings import BEST
 from dance.gan.fitting.findings import ClassCopies
 from dance.gan.fitting.history import History
 from dance.gan.scores.at_sites.table import SiteScores
 from dance.gan.scores.copies import estimate_share_error
-from dance.gan.styled.runs import BEST, RunInfo
+from dance.gan.styled.runs import RunInfo
 
 _MAX_COPIES = 0.05
-_EVALUATION = "evaluation.json"  # of `dance train --judge`
+_EVALUATION = "evaluation.json"  # which `dance train` has written until version 0.13
 _REMEDY = (
     "train a new run for fewer steps or on more images. To draw all the same, pass --allow-copies "
     "(allow_copies=True), and let the sites run `dance check`"

@@ -13,7 +13,8 @@ from dance.base.files import lock_folder
 from dance.base.transcript import say
 from dance.data.common.reading import read_memory_limit
 from dance.gan.common.ranks import MAX_RESTARTS, choose_launcher
-from dance.gan.fitting.config import PRIVATE, FitConfig
+from dance.gan.common.settings import PRIVATE
+from dance.gan.fitting.config import FitConfig
 from dance.gan.fitting.folders import SiteFolder, name_sites, read_folders
 from dance.gan.fitting.preparing import (
     RANK_MODULE,

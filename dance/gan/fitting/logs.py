@@ -11,7 +11,7 @@ from pathlib import Path
 from dance.base.transcript import TRANSCRIPT
 from dance.base.write_text import escape_invisible
 from dance.errors import DanceError
-from dance.gan.fitting.config import PRIVATE
+from dance.gan.common.settings import PRIVATE
 
 LOG_FILE = Path(PRIVATE, "fit.log")  # messages name real files
 # Matches "node 2", "sites 1, 2" and "nodes [1, 2]", unless an invitation has added the names already.

@@ -11,13 +11,13 @@ import torch
 from dance.base.files import explain_write_errors, is_edited, locate_earlier, seal, write_file
 from dance.base.transcript import say
 from dance.gan.common.pictures import rows_png
+from dance.gan.common.settings import BEST, PRIVATE
 from dance.gan.common.trained import PROGRAM, export, export_parameters
-from dance.gan.fitting.config import PRIVATE
 from dance.gan.fitting.history import HISTORY
 from dance.gan.loading import load_generator
 from dance.gan.styled import Generator
 from dance.gan.styled.pairs import PAIRS
-from dance.gan.styled.runs import BEST, DESCRIPTION, WEIGHTS, RunInfo, read_info, wrap_generator
+from dance.gan.styled.runs import DESCRIPTION, WEIGHTS, RunInfo, read_info, wrap_generator
 from dance.gan.styled.variety import draw_row
 
 PICTURE = "samples.png"

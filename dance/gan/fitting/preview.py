@@ -27,7 +27,8 @@ from dance.data.sites.site_table import complete_rows, format_site_table
 from dance.errors import DanceError
 from dance.gan.common.page import load_template
 from dance.gan.common.pictures import png_of
-from dance.gan.fitting.config import PRIVATE, FitConfig
+from dance.gan.common.settings import PRIVATE
+from dance.gan.fitting.config import FitConfig
 from dance.gan.fitting.disclosures import KINDS, list_kinds
 from dance.gan.fitting.folders import SiteFolder, has_scans
 

@@ -7,19 +7,21 @@ import time
 from functools import partial
 from pathlib import Path
 
+from dance.base import progress
 from dance.base.transcript import say
 from dance.distributed.members import Members, Notes
 from dance.errors import PeerError
 from dance.gan.attached import AttachedGan
+from dance.gan.common.settings import BEST
 from dance.gan.fitting.annotating import Annotator
 from dance.gan.fitting.config import FitConfig
 from dance.gan.fitting.outputs import export_generator, remove_samples, save_generator
 from dance.gan.fitting.report import Traffic, format_ending
 from dance.gan.fitting.scoring import HubScoring, SiteScoring
 from dance.gan.fitting.site import Site
-from dance.gan.fitting.status import describe_sites, format_status
+from dance.gan.fitting.status import describe_sites
 from dance.gan.styled import Generator
-from dance.gan.styled.runs import BEST, WEIGHTS, RunInfo
+from dance.gan.styled.runs import WEIGHTS, RunInfo
 
 _EVALUATION_STEPS = 400
 _SILENCE_S = 60.0
@@ -51,9 +53,8 @@ class Progress:
             if site is None
             else SiteScoring(gan, config, info, site, annotator, traffic)
         )
-        self._first_step = gan.step
-        self._start_s = time.monotonic()
-        self._line_s = self._start_s
+        self._steps = progress.Progress("fit", config.steps, done=gan.step)
+        self._line_s = time.monotonic()
         gan.register_for_checkpointing(traffic=traffic)
         if site is None and gan.step == 0 and (self._out / WEIGHTS).exists():
             raise ValueError(
@@ -101,8 +102,7 @@ class Progress:
     def end_epoch(self) -> None:
         step = self._gan.step
         if step == 1 < self._config.steps:  # it says little about the speed
-            self._first_step = step
-            self._start_s = time.monotonic()
+            self._steps = progress.Progress("fit", self._config.steps, done=step)
             return
         if self._site is None:
             self._save(self._out)
@@ -117,11 +117,11 @@ class Progress:
             self._site.record.write()
         if self._site is not None and self._config.invitation is None:
             return
-        step = self._gan.step
-        step_s = (self._line_s - self._start_s) / max(step - self._first_step, 1)
+        self._steps.done = self._gan.step
+        steps = self._steps.describe(f"step {self._gan.step} of {self._config.steps}")
         stats = self._gan.stats()
         sites = describe_sites([site.name for site in self._info.sites], stats["nodes"], stats["step_shares"])
-        say(format_status(step, self._config.steps, step_s * (self._config.steps - step), sites))
+        say(f"{steps}; {sites}")
 
     def _save(self, folder: Path) -> None:
         save_generator(folder, copy.deepcopy(self._average).cpu(), self._info, self._gan.step)

@@ -21,7 +21,7 @@ from dance.data.sites.layout import Layout, copy_layout
 from dance.distributed.members import Members
 from dance.gan.common.devices import choose_device
 from dance.gan.common.pretrained import resnet18
-from dance.gan.common.ranks import find_exit_code
+from dance.gan.common.ranks import find_exit_code, preload_engine
 from dance.gan.fitting.annotating import Annotator
 from dance.gan.fitting.logs import route_messages
 from dance.gan.fitting.meeting import describe_run, join_run
@@ -36,8 +36,7 @@ from dance.gan.styled.site_records import keep_training_side
 
 def preload(path: str) -> None:
     """Does once for all ranks of a machine what each would do at its start."""
-    import_module("torch._dynamo")  # the first optimizer would
-    import_module("dance.gan.attached.saving.checkpoints")  # `attach` would
+    preload_engine()
     with use_torch_threads(1):
         resnet18()
     if _read_work(path).config.evaluate:

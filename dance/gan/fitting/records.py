@@ -10,7 +10,8 @@ from dance.base.files import write_private_file
 from dance.data.sites.folder_index import FolderIndex
 from dance.data.sites.held_out import hold_out
 from dance.data.sites.layout import Layout, copy_layout
-from dance.gan.fitting.config import FitConfig, name_flag
+from dance.gan.common.settings import format_flag
+from dance.gan.fitting.config import FitConfig
 from dance.gan.styled.runs import RunInfo
 from dance.gan.styled.site_records import Record, digest_images, find_record, locate_record, read_record
 
@@ -37,7 +38,7 @@ def compare_with_record(config: FitConfig, info: RunInfo, name: str, index: Fold
     if not (config.new_images or index.is_table):
         _check_layout_is_repeated(config, record)
     warnings = [
-        f"{name_flag(setting)} was {record.settings[setting]}, and is now {value}; the run takes that"
+        f"{format_flag(setting)} was {record.settings[setting]}, and is now {value}; the run takes that"
         for setting, value in _list_settings(config).items()
         if record.settings.get(setting, value) != value
     ]
@@ -51,8 +52,8 @@ def _check_layout_is_repeated(config: FitConfig, record: Record) -> None:
     for setting, default in asdict(Layout()).items():
         if getattr(config, setting) == default != (earlier := record.settings.get(setting, default)):
             raise ValueError(
-                f"{name_flag(setting)}: the run in {config.out} has read its images with {earlier!r}; repeat "
-                "the flag, or pass --new-images to continue without it"
+                f"{format_flag(setting)}: the run in {config.out} has read its images with {earlier!r}; "
+                "repeat the flag, or pass --new-images to continue without it"
             )
 
 

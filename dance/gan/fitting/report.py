@@ -19,6 +19,7 @@ from dance.base.write_text import quote_for_shell
 from dance.distributed.members import Members
 from dance.gan.attached import AttachedGan
 from dance.gan.common.page import assign_css_classes, load_template
+from dance.gan.common.settings import BEST
 from dance.gan.fitting.failures import Failures, find_failures
 from dance.gan.fitting.findings import Findings
 from dance.gan.fitting.history import HISTORY, History, is_sound
@@ -35,7 +36,7 @@ from dance.gan.fitting.status import MIN_STEP_SHARE
 from dance.gan.scores.at_sites.table import Scores, SiteScores
 from dance.gan.styled import Generator
 from dance.gan.styled.crossing import describe_unlinked_sites, list_lacking_classes
-from dance.gan.styled.runs import BEST, RunInfo, SiteInfo
+from dance.gan.styled.runs import RunInfo, SiteInfo
 
 _FULL_STEPS = 4000  # shorter runs give a first look
 _MAX_COLOUR = 0.06  # 15 real images reach about half of this

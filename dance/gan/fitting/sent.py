@@ -11,7 +11,8 @@ from dance.base.files import write_private_file
 from dance.base.outbox import Amount, Route, take_sent
 from dance.base.write_text import make_unique_file_name
 from dance.data.common.reading import reading
-from dance.gan.fitting.config import HUB_SETTINGS, PRIVATE, name_flag
+from dance.gan.common.settings import PRIVATE, format_flag
+from dance.gan.fitting.config import HUB_SETTINGS
 from dance.gan.fitting.disclosures import KINDS
 from dance.gan.fitting.preparing import Work
 
@@ -72,7 +73,7 @@ def _list_flags(work: Work) -> dict[str, object]:
     names: Sequence[str] = (*HUB_SETTINGS, "share_scores", "invitation")
     settings = {name: getattr(work.config, name) for name in names}
     settings.update(evaluate=work.gives_scores, masks=work.gives_masks, share_generator=work.shares_style)
-    return {name_flag(name): value for name, value in settings.items()}
+    return {format_flag(name): value for name, value in settings.items()}
 
 
 def _read_clock() -> str:

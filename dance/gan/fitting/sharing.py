@@ -19,6 +19,7 @@ from dance.base.transcript import say
 from dance.base.write_text import quote_for_shell
 from dance.errors import DanceError
 from dance.gan.attached import AttachedGan
+from dance.gan.common.settings import BEST
 from dance.gan.fitting.annotating import MAX_MASK_CLASSES
 from dance.gan.fitting.consents import Consents
 from dance.gan.fitting.history import History
@@ -31,7 +32,7 @@ from dance.gan.styled import Generator
 from dance.gan.styled.generator import transfer_weights
 from dance.gan.styled.legend import Legend
 from dance.gan.styled.pairs import PAIRS, Pairs
-from dance.gan.styled.runs import BEST, DESCRIPTION, WEIGHTS, RunInfo, load_network, read_info
+from dance.gan.styled.runs import DESCRIPTION, WEIGHTS, RunInfo, load_network, read_info
 from dance.gan.styled.students import Student
 
 _Weights = dict[str, Tensor]

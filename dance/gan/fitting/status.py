@@ -1,18 +1,11 @@
-"""The line of progress: the step, the time left, and the sites."""
+"""What the line of progress says of the sites."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 
-from dance.base.write_text import format_duration
-
 MIN_STEP_SHARE = 0.8  # a site that trains in fewer steps is behind
 _MAX_NAMES = 5
-
-
-def format_status(step: int, steps: int, left_s: float, sites: str) -> str:
-    left = f", {format_duration(left_s)} left" if step < steps else ""
-    return f"step {step} of {steps}{left}; {sites}"
 
 
 def describe_sites(names: Sequence[str], ranks: Collection[int], step_shares: Mapping[int, float]) -> str:

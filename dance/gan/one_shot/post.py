@@ -8,11 +8,10 @@ from __future__ import annotations
 import hashlib
 import json
 import os
-import time
 from abc import ABC, abstractmethod
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -21,14 +20,14 @@ import torch
 
 from dance.base.records import convert
 from dance.base.site_names import INVITATION_VARIABLE, get_site_names, is_invited
-from dance.distributed.exchange import Expected, Message, Meters, SimulatedExchange, Traffic, raw_nbytes
+from dance.distributed.exchange import Meters, Traffic, raw_nbytes
 from dance.errors import PeerError
 from dance.gan.builtin.config import HUB
-from dance.gan.builtin.config.simulation import parse_computing
 from dance.gan.builtin.meeting import SILENT_S, Meeting
 from dance.gan.builtin.output.rows import REPORT, Row, make_row, write_sent
 from dance.gan.builtin.process import say
 from dance.gan.builtin.session import Session
+from dance.gan.builtin.simulate.network import Network
 from dance.gan.one_shot.container import File, decode_file, encode_file
 from dance.gan.one_shot.messages import Packets
 
@@ -88,10 +87,13 @@ class Post(ABC):
     def begin_round(self, round_index: int) -> None:  # noqa: B027
         """Tells a simulation the round, on which its times of `--compute` depend."""
 
-    @contextmanager
-    def charge_time(self, node: int, share: float = 0.0) -> Iterator[None]:
+    @property
+    def virtual_s(self) -> float:
+        return 0.0
+
+    def charge_time(self, node: int, share: float = 0.0) -> AbstractContextManager[None]:
         """Charges the block's time to a simulated clock, or else its `share` of `--compute`."""
-        yield
+        return nullcontext()
 
     def metrics(self) -> dict[str, Any]:
         """Returns the simulated time, for metrics.jsonl."""
@@ -129,29 +131,22 @@ class _SimulatedPost(Post):
     """All files that were sent since the last one was read cross their links together."""
 
     def __init__(self, session: Session) -> None:
-        config = session.config
-        computing = parse_computing(config.compute, config.stragglers, config.num_nodes, config.seed)
-        seconds = None if computing is None else computing.seconds
-        self._exchange = SimulatedExchange(config.num_nodes, config.node_links(), seconds)
+        self._network = Network(session.config)
+        self._exchange = self._network.exchange
         super().__init__(session, session.nodes, self._exchange.counts, self._exchange.links)
         self._files: dict[tuple[int, int, str], bytes] = {}
-        self._outbox: list[Message] = []
+
+    @property
+    def virtual_s(self) -> float:
+        return self._network.virtual_s
 
     def _put(self, source: int, target: int, topic: str, packets: Packets, metadata: dict[str, Any]) -> None:
         self._files[source, target, topic] = encode_file(topic.partition("/")[0], metadata, packets.values())
         for kind, packet in packets.items():
-            self._outbox.append(Message(source=source, target=target, kind=kind, packet=packet))
+            self._network.post_packet(kind, source, [target], packet)
 
     def _take(self, source: int, target: int, topic: str) -> File:
-        expected = [
-            Expected(
-                source=sent.source, target=sent.target, kind=sent.kind, shape=sent.packet.shape, codec=None
-            )
-            for sent in self._outbox
-        ]
-        if expected:
-            self._exchange.deliver(self._outbox, expected)
-        self._outbox = []
+        self._network.deliver()
         return decode_file(self._files[source, target, topic], _name_file(source, topic))
 
     def collect(self, topic: str, accepts: Accepts = bool, *, awaits_lost: bool = True) -> dict[int, File]:
@@ -166,14 +161,11 @@ class _SimulatedPost(Post):
     def begin_round(self, round_index: int) -> None:
         self._exchange.round = round_index
 
-    @contextmanager
-    def charge_time(self, node: int, share: float = 0.0) -> Iterator[None]:
-        start_s = time.perf_counter()
-        yield
-        self._exchange.compute(node, time.perf_counter() - start_s, share)
+    def charge_time(self, node: int, share: float = 0.0) -> AbstractContextManager[None]:
+        return self._network.computing(node, share)
 
     def metrics(self) -> dict[str, Any]:
-        return {"virtual_s": max(map(self._exchange.elapsed_s, self._session.nodes))}
+        return {"virtual_s": self.virtual_s}
 
     def describe(self, node: int) -> dict[str, Any]:
         return super().describe(node) | ({"clock": self._exchange.state_dict()} if node == HUB else {})

@@ -23,7 +23,6 @@ from dance.gan.common.trained import ClassLearner, TrainedGenerator
 from dance.gan.styled.generator import Generator
 from dance.gan.styled.migration import convert_description
 
-BEST = "best"  # the subfolder with the generator of the best scores
 DESCRIPTION = "fit.json"
 WEIGHTS = "generator.safetensors"
 MAX_CLASSES = 10_000

@@ -270,18 +270,6 @@ def test_the_report_is_whole_and_needs_no_network(compared: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.processes
-def test_finished_folders_side_by_side(compared: Path, tmp_path: Path) -> None:
-    other = tmp_path / "other"
-    train(replace(read_run(compared / "ac-gan/seed-1").config, r1=0.0, out=str(other)))
-    folders = [*sorted(compared.glob("md*/seed-?")), compared / "ac-gan/seed-1", other]
-    assert cli.main(["compare", *map(str, folders), "--out", str(tmp_path / "side")]) == 0
-    labels = [row["label"] for row in json.loads((tmp_path / "side/compare.json").read_text())]
-    assert labels[:2] == ["md-gan", "md-gan"]
-    assert re.fullmatch(r"ac-gan \(.*seed-1\) ac-gan \(.*other\)", " ".join(labels[2:]))
-
-
-@pytest.mark.slow
-@pytest.mark.processes
 def test_what_is_done_is_kept_and_more_rounds_go_on(compared: Path) -> None:
     stamps = {path: path.stat().st_mtime_ns for path in compared.glob("*/seed-*/summary.json")}
     assert len(stamps) == 4

@@ -16,7 +16,7 @@ import torch
 
 from dance.base.changes import change_files
 from dance.errors import DanceError
-from dance.gan.builtin.output import report
+from dance.gan.builtin.output import curves, report
 from dance.gan.builtin.output.progress import describe_metrics
 from dance.gan.builtin.output.report import RunWriter
 from dance.gan.common import pictures
@@ -124,39 +124,31 @@ def test_samples_that_are_no_pictures() -> None:
 @pytest.mark.parametrize(
     ("rounds", "missing", "panels"),
     [
-        ((), (), (1, 1)),
-        ((10,), (), (2, 2)),
-        (range(10, 1000, 10), (), (2, 2)),
-        ((10, 20), ("score",), (3, 1)),
-        ((10, 20), ("score", "fid"), (2, 1)),
+        ((), (), 1),
+        ((10,), (), 4),
+        (range(10, 1000, 10), (), 4),
+        ((10, 20), ("score",), 3),
+        ((10, 20), ("score", "fid"), 2),
     ],
 )
 def test_curves_of_what_was_measured(
-    tmp_path: Path, rounds: Sequence[int], missing: Sequence[str], panels: tuple[int, int]
+    tmp_path: Path, rounds: Sequence[int], missing: Sequence[str], panels: int
 ) -> None:
     writer = RunWriter(tmp_path, {})
     for round_ in rounds:
         writer.metrics(line(round_) | dict.fromkeys(missing))
     picture = Image.open(writer.curves())
-    wide, high = panels  # each 440 x 385, and a legend of 330
-    assert picture.size == (330 + 440 * wide, 385 * high)
-    assert len(np.unique(np.asarray(picture.convert("L")))) > 10
+    assert picture.size == (440 * panels, 385)
+    assert (len(np.unique(np.asarray(picture.convert("L")))) > 10) == bool(rounds)
 
 
-def test_curves_leave_out_gaps_and_join_their_neighbours(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    figures = []
-    monkeypatch.setattr(pictures, "_png", lambda figure: figures.append(figure) or b"")
+def test_curves_leave_out_gaps_and_join_their_neighbours(tmp_path: Path) -> None:
     writer = RunWriter(tmp_path, {})
     for round_, d_loss, fid in ((1, None, 9.0), (2, 1.5, math.nan), (3, 1.25, 7.0)):
         writer.metrics({"round": round_, "d_loss": d_loss, "score": None, "fid": fid, "raw_bytes": 0})
-    writer.curves()
-    (figure,) = figures
-    drawn = {
-        axes.get_title("left"): [curve.get_xydata().tolist() for curve in axes.lines] for axes in figure.axes
-    }
-    assert drawn == {"losses": [[[2, 1.5], [3, 1.25]]], "FID (lower is better)": [[[1, 9], [3, 7]]]}
+    panels = curves.list_panels(writer.lines())
+    drawn = {title: [(curve.x, curve.mean) for curve in each] for title, each in panels.items()}
+    assert drawn == {"losses": [((2, 3), (1.5, 1.25))], "FID (lower is better)": [((1, 3), (9, 7))]}
 
 
 @pytest.fixture

@@ -28,7 +28,7 @@ from dance.errors import DanceError
 from dance.gan import FitConfig, Scores, SiteScores, evaluate, fit, load_generator
 from dance.gan.fitting.findings import Findings
 from dance.gan.fitting.report import Report
-from dance.gan.fitting.status import describe_sites, format_status
+from dance.gan.fitting.status import describe_sites
 from dance.gan.styled.runs import RunInfo, read_info
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("networks")]
@@ -112,24 +112,16 @@ def test_the_log_has_the_diagnostics_with_the_sites_names(run):
 
 
 @pytest.mark.parametrize(
-    ("step", "left_s", "count", "ranks", "line"),
+    ("count", "ranks", "line"),
     [
-        (10, 12.2, 2, (0, 1, 2), "step 10 of 90, 0:00:13 left; training: a, b"),
-        (
-            10,
-            250,
-            3,
-            (0, 2, 3),
-            "step 10 of 90, 0:04:10 left; training: b; behind: c (40% of the steps); away: a",
-        ),
-        (10, 7190, 1, (0,), "step 10 of 90, 1:59:50 left; away: a"),
-        (90, 0, 2, (0, 1, 2), "step 90 of 90; training: a, b"),
-        (90, 0, 9, range(10), "step 90 of 90; training: a, b, d, e and 4 more; behind: c (40% of the steps)"),
+        (2, (0, 1, 2), "training: a, b"),
+        (3, (0, 2, 3), "training: b; behind: c (40% of the steps); away: a"),
+        (1, (0,), "away: a"),
+        (9, range(10), "training: a, b, d, e and 4 more; behind: c (40% of the steps)"),
     ],
 )
-def test_the_line_of_progress(step, left_s, count, ranks, line):
-    sites = describe_sites("abcdefghi"[:count], ranks, {1: 1.0, 3: 0.4})
-    assert format_status(step, 90, left_s, sites) == line
+def test_the_sites_in_the_line_of_progress(count, ranks, line):
+    assert describe_sites("abcdefghi"[:count], ranks, {1: 1.0, 3: 0.4}) == line
 
 
 def test_the_report_keeps_the_best_step_and_warns(run, tmp_path, capsys):

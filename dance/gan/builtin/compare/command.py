@@ -1,4 +1,4 @@
-"""`dance compare`: trains several methods over several seeds, or reads existing runs, and writes a report.
+"""`dance compare`: trains several methods over several seeds, and writes a report.
 
 ``named`` lists the settings that the user has given, which count even at their defaults. Modules that need
 torch are imported within functions, so that --help is fast.
@@ -20,7 +20,7 @@ from dance.base.transcript import mute, say
 from dance.base.write_text import escape_invisible, hash_text, make_file_name
 from dance.errors import DanceError
 from dance.gan.builtin.compare import race
-from dance.gan.builtin.compare.folder import drop_limits, find_state, read_run
+from dance.gan.builtin.compare.folder import find_state, read_run
 from dance.gan.builtin.compare.methods import Method, parse_methods
 from dance.gan.builtin.compare.running import locate_log, train_all
 from dance.gan.builtin.config import RunConfig, under_torchrun
@@ -41,28 +41,13 @@ examples:
   dance compare --partition iid --seeds 0 --out runs/iid
   dance compare --simulate --methods ac-gan md-gan "fl-gan:flgan.epochs=2" --rounds 1500 --jobs 2
   dance compare --simulate --methods "ac-gan:codecs.gossip=int4,label=AC-GAN int4" ac-gan --megabytes 30
-  dance compare --simulate --methods methods.toml --links 10mbit,5ms --virtual-seconds 600
-  dance compare runs/a runs/b              # runs of `dance train` side by side; nothing is trained"""
-
-FOLDERS = """Put finished runs side by side: report.html, report.md, compare.png and compare.json in --out.
-Runs that differ only in their seed are one method.
-
-example:
-  dance compare runs/a runs/b"""
+  dance compare --simulate --methods methods.toml --links 10mbit,5ms --virtual-seconds 600"""
 
 _DEFAULT_OUT = "runs/compare"
 _UNLIMITED_ROUNDS = 1_000_000
 _EVALUATED_ROUNDS = tuple(sorted({round(1.4**power) for power in range(5, 42)}))
 _NUM_POINTS = 12  # of a curve over a known number of rounds
 _REFUSED = {"algorithm": "--methods", "seed": "--seeds", "resume": "dance train --resume FOLDER"}
-
-
-@dataclass(frozen=True, kw_only=True)
-class FoldersConfig:
-    folders: tuple[str, ...]
-    """Output folders of `dance train`."""
-    out: str = _DEFAULT_OUT
-    """Folder of the report."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -164,7 +149,7 @@ def _configure(settings: Mapping[str, Any]) -> RunConfig:
         set_by_name(values, name, value)
     config = RunConfig.from_json(values)
     if config.algorithm == "standalone":  # it sends no bytes that could limit it
-        config = replace(config, megabytes=None, evaluate_megabytes=())
+        config = replace(config, megabytes=None)
     if config.algorithm != "moments":  # a common --epsilon is meant only for private methods
         config = replace(config, epsilon=None, secure_sums=False, public_test=False)
     has_other_limit = config.virtual_seconds or (config.megabytes and not config.is_one_shot)
@@ -177,25 +162,3 @@ def _configure(settings: Mapping[str, Any]) -> RunConfig:
     config = with_model_defaults(apply_implied_settings(config), settings)
     validate(config)
     return config
-
-
-def compare_folders(config: FoldersConfig) -> None:
-    """Writes the report of existing runs. An algorithm with several settings is labelled by its folders."""
-    from dance.gan.builtin.compare.report import write_report
-
-    runs = [read_run(Path(folder)) for folder in config.folders]
-    keys = [
-        repr((replace(drop_limits(each), seed=0), each.rounds, each.megabytes, each.virtual_seconds))
-        for each in (run.config for run in runs)
-    ]
-    first_runs = {key: runs[keys.index(key)] for key in keys}
-    algorithms = [run.label for run in first_runs.values()]
-    parent = os.path.commonpath([run.folder.resolve().parent for run in runs])
-    labels = {
-        key: run.label
-        + (f" ({run.folder.resolve().relative_to(parent)})" if algorithms.count(run.label) > 1 else "")
-        for key, run in first_runs.items()
-    }
-    runs = [replace(run, label=labels[key]) for run, key in zip(runs, keys, strict=True)]
-    command = shlex.join(["dance", "compare", *config.folders, "--out", config.out])
-    write_report(runs, command, Path(config.out))

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-import io
 import math
 from collections.abc import Mapping, Sequence
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 import numpy as np
 
 from dance.base import charts
 from dance.base.write_text import escape_invisible
 from dance.gan.builtin.compare.folder import Finished
+from dance.gan.common.pictures import figure_png
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
 
 Cost = Literal["bytes", "time"]
 COSTS: dict[Cost, str] = {"bytes": "MB that a site has sent and received", "time": "seconds"}
@@ -56,10 +59,8 @@ def measure_cost_ratio(curve: charts.Curve, rival: charts.Curve) -> float:
 
 def draw_picture(methods: Mapping[str, Sequence[Finished]]) -> bytes:
     """Returns a PNG file with a chart for each cost."""
-    from matplotlib.figure import Figure
 
-    with charts.use_style():
-        figure = Figure((10, 4.2), dpi=110, layout="constrained")
+    def plot(figure: Figure) -> None:
         for axes, (cost, title) in zip(figure.subplots(1, 2, sharey=True), COSTS.items(), strict=True):
             curves = [curve for label, runs in methods.items() if (curve := average_seeds(label, runs, cost))]
             charts.plot_curves(curves, list(methods), title, "FID (lower is better)", axes)
@@ -67,6 +68,5 @@ def draw_picture(methods: Mapping[str, Sequence[Finished]]) -> bytes:
         axes.set_xlim(left=0)
         labels = [escape_invisible(curve.label)[:40] for curve in curves]
         figure.legend(axes.lines, labels, loc="outside upper center", ncols=5, frameon=False)
-        file = io.BytesIO()
-        figure.savefig(file, format="png")
-    return file.getvalue()
+
+    return figure_png(plot, 10, 4.2)

@@ -20,9 +20,9 @@ from dance.base.transcript import say
 from dance.errors import DanceError, NonFiniteError
 from dance.gan.builtin.compare.folder import DIVERGED_FILE, find_state, measure_progress
 from dance.gan.builtin.config import AUTO, RunConfig
-from dance.gan.builtin.config.data_paths import PRIVATE
 from dance.gan.builtin.config.named_settings import setting_types
 from dance.gan.builtin.output.report import read_metrics
+from dance.gan.common.settings import PRIVATE
 
 _POLL_S = 0.5
 

@@ -242,8 +242,6 @@ class RunConfig:
     """Rounds between two evaluations; 0 evaluates only at the end."""
     evaluate_at: tuple[int, ...] = ()
     """Further rounds after which to evaluate."""
-    evaluate_megabytes: tuple[Finite, ...] = ()
-    """Also evaluate when a D-Node has sent and received this many MB (needs --simulate)."""
     evaluate_images: Annotated[int, Meta(ge=2)] = 10_000
     """Images to generate for an evaluation."""
     evaluate_accuracy: Literal["auto", "on", "off"] = "auto"

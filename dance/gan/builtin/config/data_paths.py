@@ -14,8 +14,8 @@ from typing import Any
 
 from dance.base.files import write_private_file
 from dance.data.sets.sources import list_dataset_names
+from dance.gan.common.settings import PRIVATE
 
-PRIVATE = "private"  # the subfolder of a run with what must stay at its machine
 _PLACEHOLDER = re.compile(rf"{PRIVATE}/data-[0-9a-f]{{6}}\.txt")
 
 

@@ -11,6 +11,7 @@ from dance.gan.builtin.config.settings import CODECS
 
 # Settings that no longer exist, with their defaults.
 RETIRED_SETTINGS: Mapping[str, object] = {
+    "evaluate_megabytes": [],
     "lose": [],
     "table": None,
     "tensorboard": False,

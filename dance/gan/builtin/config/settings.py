@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Annotated, Literal, NamedTuple, get_args
+from typing import TYPE_CHECKING, Annotated, Literal, NamedTuple
 
 from msgspec import Meta
 
 from dance.base.records import Count, NonNegative, PositiveInt
+from dance.gan.common.settings import refusal
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -23,14 +24,13 @@ Decay = Annotated[float, Meta(ge=0, lt=1)]
 ALIASES = {"private": "moments", "thumbnails": "kinds"}
 PAINTER = "painter"
 PAINTER_SIDES = range(28, 129)
-SCHEMES = get_args(Weights)
 # The remedy that errors suggest for networks that `dance.gan.run` does not support.
 USE_ATTACH = "train in your own loop with dance.gan.attach (docs/ac_gan.md)"
 
 # The settings that say where a run writes, and when it ends, evaluates and saves, but not how it trains.
 OUTPUT_AND_BUDGET_FIELDS = (
     *("out", "resume", "rounds", "megabytes", "virtual_seconds", "checkpoint_every"),
-    *("evaluate_every", "evaluate_at", "evaluate_megabytes", "evaluate_images", "evaluate_accuracy"),
+    *("evaluate_every", "evaluate_at", "evaluate_images", "evaluate_accuracy"),
 )
 # The settings that describe networks and how they train.
 NETWORK_FIELDS = (
@@ -183,15 +183,6 @@ class ExpertsConfig:
     def __post_init__(self) -> None:
         if self.plan == "thumbnails":
             object.__setattr__(self, "plan", ALIASES[self.plan])
-
-
-def format_flag(name: str) -> str:
-    return f"--{name.replace('_', '-')}"
-
-
-def refusal(name: str, text: str) -> ValueError:
-    """Returns the error for a setting, which is named as its flag: `acgan.step_size` as --acgan.step-size."""
-    return ValueError(f"{format_flag(name)}: {text}")
 
 
 def check_choice(name: str, value: object, choices: tuple[str, ...]) -> None:

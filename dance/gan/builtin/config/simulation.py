@@ -15,7 +15,7 @@ from dance.bandwidth.link import parse_node_values
 from dance.bandwidth.units import parse_seconds
 from dance.base.records import NonNegative, convert
 from dance.codecs.packet import derive_seed
-from dance.gan.builtin.config.settings import refusal
+from dance.gan.common.settings import refusal
 
 # The shares of a node's training time per round. A forward pass costs one unit per image, and a backward pass
 # two: one for the weights and one for the inputs. Coding and mixing are not modelled.

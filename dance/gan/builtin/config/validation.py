@@ -12,16 +12,9 @@ from dance.base.records import RecordError, convert
 from dance.gan.builtin.config import ALGORITHMS, MODELS, RunConfig, under_torchrun
 from dance.gan.builtin.config.named_settings import describe_problem, setting_types, to_plain_json
 from dance.gan.builtin.config.objects import FROM_PYTHON
-from dance.gan.builtin.config.settings import (
-    CODECS,
-    PAINTER,
-    REFUSED,
-    USE_ATTACH,
-    Loss,
-    check_choice,
-    refusal,
-)
+from dance.gan.builtin.config.settings import CODECS, PAINTER, REFUSED, USE_ATTACH, Loss, check_choice
 from dance.gan.common.devices import check_device
+from dance.gan.common.settings import refusal
 from dance.policy.base import Policy
 
 PARTITIONS = ("iid", "classes:2", "dirichlet:0.2", "folders")
@@ -241,7 +234,7 @@ def _list_simulation_rules(config: RunConfig) -> Iterator[_Rule]:
         yield "outlier", config.outlier, f"{config.outlier} is for runs without --simulate; drop one"
         yield "extra_steps", config.extra_steps, "simulated nodes wait for each other; drop it, or --simulate"
         return
-    names = ["evaluate_megabytes"]
+    names = []
     if config.num_nodes > 1:  # a single node is in one process anyway
         names += ["compute", "stragglers"]
     if config.is_one_shot:

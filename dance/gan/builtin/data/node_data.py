@@ -35,7 +35,6 @@ from dance.distributed.groups.settings_check import Gather, gather_settings
 from dance.errors import DanceError
 from dance.gan.builtin.config import RunConfig, under_torchrun
 from dance.gan.builtin.config.data_paths import check_revealed
-from dance.gan.builtin.config.settings import refusal
 from dance.gan.builtin.data.folder_info import (
     UNREADABLE,
     FolderInfo,
@@ -46,6 +45,7 @@ from dance.gan.builtin.data.folder_info import (
 )
 from dance.gan.builtin.data.label_history import NEW_RUN, LabelHistory
 from dance.gan.builtin.models.gaussians import MIN_CLUSTER_IMAGES
+from dance.gan.common.settings import refusal
 
 FOLDERS = "folders"  # the partition in which each D-Node brings its own images
 

@@ -17,11 +17,11 @@ from dance.gan.builtin.config import AUTO, HUB, RunConfig
 from dance.gan.builtin.config.data_paths import reveal_data
 from dance.gan.builtin.config.defaults import non_default_settings
 from dance.gan.builtin.config.named_settings import flatten_settings, set_by_name, to_plain_json
-from dance.gan.builtin.config.settings import format_flag
 from dance.gan.builtin.config.validation import is_custom_network
 from dance.gan.builtin.data.node_data import FOLDERS
 from dance.gan.builtin.meeting import Plan, SharedError, find_differing_node
 from dance.gan.builtin.models.custom import is_process_local
+from dance.gan.common.settings import format_flag
 
 # The settings that stay at their machine.
 _OWN_SETTINGS = {"out", "resume", "threads", "device", "timeout", "public_test"}

@@ -27,9 +27,10 @@ from dance.gan.builtin.config.named_settings import (
     setting_types,
     to_plain_json,
 )
-from dance.gan.builtin.config.settings import PAINTER, refusal
+from dance.gan.builtin.config.settings import PAINTER
 from dance.gan.builtin.config.validation import validate
 from dance.gan.common.ranks import MAX_RESTARTS
+from dance.gan.common.settings import check_accepted, refusal
 from dance.sites.invitation import HUB, Invitation
 from dance.sites.plan import FIT_SETTINGS, Job, Plan
 from dance.sites.tunnel import say
@@ -216,8 +217,8 @@ class SiteJob(Job):
 
     def _check_setting(self, name: str, hub_value: object, site_value: object) -> None:
         """Rejects a value that contradicts a flag of the site's owner, or that would import unknown code."""
-        if name in self._named and hub_value != site_value and name not in _PRIVACY_LIMITS:
-            raise refusal(name, f"the hub's run has {hub_value}, not {site_value}; drop it to accept that")
+        if name in self._named and name not in _PRIVACY_LIMITS:
+            check_accepted(name, hub_value, site_value)
         if name in _NETWORK_SETTINGS and hub_value not in (None, *MODELS, PAINTER, site_value):
             raise refusal(
                 name, f"the hub's run uses the code {hub_value}; if you have it and trust it, add this flag"

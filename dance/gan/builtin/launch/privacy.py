@@ -14,9 +14,9 @@ from dance.base.write_text import escape_invisible
 from dance.data import ImageData
 from dance.data.sets.sources import list_dataset_names
 from dance.gan.builtin.config import RunConfig, under_torchrun
-from dance.gan.builtin.config.settings import refusal
 from dance.gan.builtin.data.node_data import FOLDERS, Folders, RunData, is_one_node, is_private
 from dance.gan.builtin.output.commands import RUN
+from dance.gan.common.settings import refusal
 from dance.gan.one_shot.private import account
 from dance.gan.one_shot.private.terms import describe_unprotected, params_of
 

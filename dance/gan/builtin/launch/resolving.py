@@ -18,18 +18,11 @@ from dance.gan.builtin.config.defaults import (
     with_learning_rates,
     with_model_defaults,
 )
-from dance.gan.builtin.config.settings import (
-    CODECS,
-    IGNORED,
-    OWN_SETTINGS,
-    PAINTER,
-    PAINTER_SIDES,
-    Algorithm,
-    format_flag,
-)
+from dance.gan.builtin.config.settings import CODECS, IGNORED, OWN_SETTINGS, PAINTER, PAINTER_SIDES, Algorithm
 from dance.gan.builtin.config.validation import find_unsupported_by_painter, list_refused_settings
 from dance.gan.builtin.launch.resuming import load_resumed_config, resolve_auto_resume
 from dance.gan.common.pretrained import resnet18
+from dance.gan.common.settings import format_flag
 from dance.gan.one_shot.private.terms import apply_implied_settings, check_private
 
 _DEFAULT_ALGORITHM = next(iter(OWN_SETTINGS))
@@ -37,7 +30,6 @@ _MAX_GAUSSIANS_SIDE = 32  # in pixels, of the images for which that algorithm is
 _POINTS_DATASET = "gaussians"  # the dataset of points in the plane
 # Settings by which a user asks for other networks than the painter's.
 _NON_PAINTER_SETTINGS = {"model", "g_widths", "d_widths", "channels", "r1", "r1_every"}
-_BUDGET_SETTINGS = ("megabytes", "evaluate_megabytes")
 
 
 class _Prerequisite(NamedTuple):
@@ -243,7 +235,7 @@ def _find_conflicts(algorithm: Algorithm, config: RunConfig, named: Collection[s
 
     refused_settings = set(list_refused_settings(replace(config, algorithm=algorithm)))
     if algorithm in ("experts", "gaussians", "standalone"):  # These send nothing while they train.
-        refused_settings.update(_BUDGET_SETTINGS)
+        refused_settings.add("megabytes")
     flags += [format_flag(name) for name in changed_settings if name in refused_settings]
     flags += [f"--codecs {kind}" for kind in config.codecs if kind not in CODECS[algorithm]]
 

@@ -10,10 +10,10 @@ from torch import Tensor, nn
 
 from dance.codecs.packet import derive_seed
 from dance.gan.builtin.config import RunConfig
-from dance.gan.builtin.config.settings import refusal
 from dance.gan.builtin.models import dcgan, growing, mlp, painter, sngan
 from dance.gan.builtin.models.adapting import Role, build_adapted
 from dance.gan.builtin.models.layers import NetShape
+from dance.gan.common.settings import refusal
 from dance.gan.common.torch_defaults import seeded
 
 _CONVOLUTIONAL = {"dcgan": dcgan, "sngan": sngan}

@@ -13,8 +13,8 @@ from torch import Tensor
 
 from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.output.commands import sample_command
+from dance.gan.common.settings import BEST
 
-BEST = "best"
 Line = Mapping[str, Any]
 _MAX_FID_RATIO = 3  # times the best FID so far, and that of real images
 _MIN_VARIETY_RATIO = 0.25  # of the variety of real images, or of the run's earlier samples

@@ -17,7 +17,7 @@ from dance.base.files import to_json_value, write_atomic, write_file, write_priv
 from dance.data import ImageData
 from dance.errors import DanceError, NonFiniteError
 from dance.gan.builtin.config import RunConfig
-from dance.gan.builtin.config.data_paths import PRIVATE, hide_data, make_placeholder
+from dance.gan.builtin.config.data_paths import hide_data, make_placeholder
 from dance.gan.builtin.data.labels import cycle_labels
 from dance.gan.builtin.data.node_data import FOLDERS
 from dance.gan.builtin.output import collapse
@@ -29,6 +29,7 @@ from dance.gan.builtin.output.trained import describe_error
 from dance.gan.builtin.process import say
 from dance.gan.builtin.stopping import Stop
 from dance.gan.common.pictures import are_points, beside_png, column_names, columns_for, scatter_png
+from dance.gan.common.settings import PRIVATE
 from dance.gan.common.torch_defaults import rng, seeded
 from dance.gan.scores.classifier import BATCH
 from dance.gan.scores.evaluator import Evaluation, Evaluator

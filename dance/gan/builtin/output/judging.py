@@ -6,7 +6,6 @@ node-N of its own, and the hub may have only the test images.
 
 from __future__ import annotations
 
-import math
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
@@ -18,19 +17,19 @@ from torch import Tensor
 
 from dance.data import Fit, ImageData, load
 from dance.data.common.images import format_shape
-from dance.data.common.value_range import UnclearRangeError
+from dance.data.common.value_range import UnclearRangeError, check_range
 from dance.data.sets.sources import BUILT_IN, list_dataset_names
 from dance.data.surveys import find_test_folder
 from dance.errors import DanceError
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.data_paths import make_placeholder
-from dance.gan.builtin.config.settings import format_flag
 from dance.gan.builtin.data.node_data import FOLDERS, is_private
 from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.output.trained import load_trained
 from dance.gan.common.devices import choose_device
 from dance.gan.common.pictures import are_points, rows_png
 from dance.gan.common.pretrained import DINOV2
+from dance.gan.common.settings import format_flag
 from dance.gan.common.torch_defaults import plain_torch
 from dance.gan.common.trained import PROGRAM, TrainedGenerator
 from dance.gan.scores.judge import Judge, Judgement
@@ -50,7 +49,6 @@ class Judged:
         real: Those of real images: the best to expect.
         notes: Caveats about the scores.
         settings: The data, network, count, side and seed; scores are comparable only if these are equal.
-        private: Whether a source is a private run, whose guarantee does not cover these scores.
         images: Uncurated samples of each source.
     """
 
@@ -58,7 +56,6 @@ class Judged:
     real: Judgement
     notes: tuple[str, ...]
     settings: Mapping[str, Any]
-    private: bool
     images: Mapping[str, Tensor] = field(repr=False, compare=False)
 
     def to_json(self) -> dict[str, Any]:
@@ -119,8 +116,8 @@ def evaluate(
         print(judged.rows["runs/first"].kid, judged.real.kid)
     """
     device = str(choose_device(device, None))
-    _check_range("--image-range", image_range)
-    _check_range("--data-range", data_range)
+    check_range("--image-range", image_range)
+    check_range("--data-range", data_range)
     if image_fit not in (None, "crop", "pad"):
         raise ValueError(f"--image-fit: expected crop or pad, got {image_fit!r}")
 
@@ -175,8 +172,7 @@ def evaluate(
         previews[name] = images[order[:_NUM_PREVIEWS]]
         if rows[name].num_images < judge.count:
             notes.append(f"{name} has only {len(images)} images, which changes its coverage and recall")
-    has_private_run = any(map(is_private, configs))
-    if has_private_run:
+    if any(map(is_private, configs)):
         notes.append("these figures come from real images, and the privacy guarantee does not cover them")
     settings = {"data": data.name if isinstance(data, ImageData) else str(data), "network": str(network)}
     return Judged(
@@ -184,7 +180,6 @@ def evaluate(
         real=judge.evaluate_real(),
         notes=tuple(notes),
         settings={**settings, "count": judge.count, "side": judge.side, "seed": seed},
-        private=has_private_run,
         images=previews,
     )
 
@@ -210,14 +205,6 @@ def _find_run_data(configs: Sequence[RunConfig]) -> str:
     if data not in list_dataset_names() and not Path(data).exists():
         raise ValueError(f"the run's images, {data}, are not here; name them with --data FOLDER")
     return data
-
-
-def _check_range(flag: str, value_range: tuple[float, float] | None) -> None:
-    if value_range is None:
-        return
-    black, white = value_range
-    if not -math.inf < black < white < math.inf:
-        raise ValueError(f"{flag}: expected finite values, black below white, got {black:g} {white:g}")
 
 
 def _with_option(error: UnclearRangeError, option: str) -> UnclearRangeError:

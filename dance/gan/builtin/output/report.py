@@ -12,13 +12,15 @@ from typing import TYPE_CHECKING, Any
 
 from dance.base.files import clear_leftovers, explain_write_errors, to_json_value, write_atomic, write_file
 from dance.errors import DanceError, UnavailableError
-from dance.gan.builtin.config.data_paths import PRIVATE, hide_data
-from dance.gan.common.pictures import curves_png, samples_png
+from dance.gan.builtin.config.data_paths import hide_data
+from dance.gan.builtin.output.curves import curves_png
+from dance.gan.common.pictures import samples_png
+from dance.gan.common.settings import PRIVATE
 
 if TYPE_CHECKING:
     import torch
 
-EVALUATION = "evaluation.json"  # of `dance train --judge`
+_EVALUATION = "evaluation.json"  # until version 0.13
 # What a run writes, besides sent*.json.
 _FILES = (
     "config.json",
@@ -35,7 +37,7 @@ _FILES = (
     "pictures",
     "tensorboard",  # until version 0.13
     "exports",
-    EVALUATION,
+    _EVALUATION,
 )
 _EXPORTS = ("generator.pt2", "generator.safetensors")
 _WITH_REAL_IMAGES = ("latest.png", "real.png", "pictures", "tensorboard")  # in a run without `private`
@@ -62,7 +64,7 @@ class RunWriter:
             self._make_private()
             if not resumes:
                 self._set_aside()
-            (self.out / EVALUATION).unlink(missing_ok=True)  # of a generator that is about to change
+            (self.out / _EVALUATION).unlink(missing_ok=True)  # of a generator that is about to change
         self._write_json("config.json", hide_data(config, self.out) if "data" in config else config)
 
     def continue_after(self, rounds_done: int) -> None:

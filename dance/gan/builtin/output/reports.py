@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
@@ -26,7 +25,7 @@ from dance.gan.builtin.output.folder import RunFolder
 from dance.gan.builtin.output.following import OnEvaluation
 from dance.gan.builtin.output.migration import RELATIVE
 from dance.gan.builtin.output.progress import describe_metrics
-from dance.gan.builtin.output.rows import Row, count_megabytes, make_line, write_sent
+from dance.gan.builtin.output.rows import Row, is_spent, make_line, write_sent
 from dance.gan.builtin.output.usage import Usage
 from dance.gan.builtin.process import say
 from dance.gan.builtin.stopping import Stop
@@ -167,7 +166,6 @@ class Output(ExitStack):
         self._images = {**describe_images(config, data), RELATIVE: True}
         self._rows: dict[int, Row] = {}  # Lost nodes keep their last ones.
         self._recorded_round = 0
-        self._num_passed_marks = 0
         self._is_spent = False
         self._saver = Saver(config)
         self._progress: Progress | None = None
@@ -190,8 +188,6 @@ class Output(ExitStack):
         self._rows = {
             row["node"]: row for row in meta.get("rows", ()) if row["node"] < self._config.num_nodes
         }
-        megabytes = count_megabytes(list(self._rows.values()), self._config)
-        self._num_passed_marks = bisect_right(sorted(self._config.evaluate_megabytes), megabytes)
 
     @property
     def seconds(self) -> float:
@@ -220,30 +216,22 @@ class Output(ExitStack):
 
     def is_spent(self, list_rows: Callable[[], Sequence[Row]], seconds: float) -> bool:
         """Returns whether --megabytes or --virtual-seconds ends the run."""
-        config = self._config
-        self._is_spent = config.virtual_seconds is not None and seconds >= config.virtual_seconds
-        if config.megabytes is not None:
-            self._is_spent |= count_megabytes(list_rows(), config) >= config.megabytes
+        self._is_spent = is_spent(self._config, list_rows, seconds)
         return self._is_spent
 
     def saves_at(self, rounds_done: int) -> bool:
         interval = self._config.checkpoint_every
         return interval > 0 and rounds_done % interval == 0
 
-    def is_due(self, rounds_done: int, list_rows: Callable[[], Sequence[Row]]) -> bool:
+    def is_due(self, rounds_done: int) -> bool:
         """Returns whether `record` has anything to do."""
         if rounds_done >= self._config.rounds:
             return False
-        return self.saves_at(rounds_done) or self.evaluates_at(rounds_done, list_rows)
+        return self.saves_at(rounds_done) or self._evaluates_at(rounds_done)
 
-    def evaluates_at(self, rounds_done: int, list_rows: Callable[[], Sequence[Row]]) -> bool:
+    def _evaluates_at(self, rounds_done: int) -> bool:
         """Returns whether an evaluation has fallen due since the last `record`."""
-        is_scheduled = _find_next_evaluation(self._config, self._recorded_round) <= rounds_done
-        return is_scheduled or self._count_marks(list_rows) > self._num_passed_marks
-
-    def _count_marks(self, list_rows: Callable[[], Sequence[Row]]) -> int:
-        marks = sorted(self._config.evaluate_megabytes)
-        return bisect_right(marks, count_megabytes(list_rows(), self._config)) if marks else 0
+        return _find_next_evaluation(self._config, self._recorded_round) <= rounds_done
 
     def record(
         self, rounds_done: int, rows: Sequence[Row], generator: FinishedGenerator | None, **metrics: Any
@@ -259,14 +247,13 @@ class Output(ExitStack):
         is_due = is_first or rounds_done // interval > self._recorded_round // interval
         if generator is not None and self.saves_generator and is_due:
             self.store(generator.tensors, rounds_done, _GENERATOR_META)
-        if self.evaluates_at(rounds_done, lambda: rows):
+        if self._evaluates_at(rounds_done):
             try:
                 self._folder.evaluate(generator, line)
             except NonFiniteError:
                 raise self.explain_divergence("generated images", rounds_done) from None
             self._print_line()
         self._recorded_round = rounds_done
-        self._num_passed_marks = self._count_marks(lambda: rows)
         self._usage.start()
 
     def end(

@@ -6,7 +6,7 @@ import json
 import math
 import os
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from statistics import fmean
 from typing import Any, Protocol, TypedDict
 
@@ -18,6 +18,8 @@ from dance.gan.builtin.output.commands import RUN
 from dance.gan.builtin.process import say
 from dance.gan.scores.evaluator import NOT_MEASURED, Evaluation
 
+# The kinds in summary.json, where they are not the engine's kinds of tensors.
+KINDS = {"sample": "image", "discriminator": "gossip", "swap": "model"}
 _MAX_RATES = 32  # A row lists only the slowest links.
 REPORT = "report"  # These messages exist only to write metrics.jsonl, so no total includes them.
 # The content of each kind of message; docs/privacy.md says what each may reveal.
@@ -136,9 +138,13 @@ def _count_bytes_per_node(rows: Sequence[Row], config: RunConfig) -> float:
     return fmean(totals) if totals else 0.0
 
 
-def count_megabytes(rows: Sequence[Row], config: RunConfig) -> float:
-    """Returns what the mean D-Node has sent and received."""
-    return _count_bytes_per_node(rows, config) / 1e6
+def is_spent(config: RunConfig, list_rows: Callable[[], Sequence[Row]], seconds: float) -> bool:
+    """Returns whether --virtual-seconds ends the run, or --megabytes, which the mean D-Node may use."""
+    if config.virtual_seconds is not None and seconds >= config.virtual_seconds:
+        return True
+    return (
+        config.megabytes is not None and _count_bytes_per_node(list_rows(), config) / 1e6 >= config.megabytes
+    )
 
 
 def scores(evaluation: Evaluation, raw_evaluation: Evaluation, fid_real: float | None) -> dict[str, Any]:

@@ -25,7 +25,7 @@ from dance.gan.builtin.process import say
 from dance.gan.builtin.recipes import choose_codec, choose_recipe, weigh_sites
 from dance.gan.builtin.session import Session
 from dance.gan.builtin.simulate.network import Network
-from dance.gan.builtin.simulate.nodes import Node, Site, build_hub
+from dance.gan.builtin.simulate.nodes import Node, Site
 from dance.gan.builtin.simulate.rounds import DataParallel, Layout, ModelParallel
 from dance.gan.common.torch_defaults import seeded
 
@@ -58,7 +58,7 @@ class _Simulation:
             index + config.has_hub: Site(config, part, index + 1, weight)
             for index, (part, weight) in enumerate(zip(parts, weigh_sites(config, parts), strict=True))
         }
-        self.main = build_hub(config, self.shape) if config.has_hub else self.sites[HUB]
+        self.main = Node(config, self.shape) if config.has_hub else self.sites[HUB]
         self.nodes: dict[int, Node] = {HUB: self.main, **self.sites}
         self.has_halved_sectors = False
         self._has_failed_to_save = False
@@ -73,7 +73,7 @@ class _Simulation:
             output.advance(self.rounds_done)
             if output.saves_at(self.rounds_done):
                 self._try_to_save()
-            if output.is_due(self.rounds_done, self._list_rows):
+            if output.is_due(self.rounds_done):
                 output.record(self.rounds_done, self._list_rows(), self._finish(), **self._measure())
         if self.rounds_done > self._saved_round:
             self._save()

@@ -32,12 +32,10 @@ from dance.gan.attached.links.policy import Adaptive
 from dance.gan.builtin.config import HUB, RunConfig
 from dance.gan.builtin.config.simulation import parse_computing
 from dance.gan.builtin.d_node import Match
+from dance.gan.builtin.output.rows import KINDS
 from dance.policy.base import Send, ask
 
 Edge = tuple[int, int]  # the source and the target
-
-# The names in summary.json, where they are not the engine's.
-_NAMES = {"sample": "image", "discriminator": "gossip", "swap": "model"}
 
 
 @dataclass
@@ -103,7 +101,7 @@ class Network:
             link = self._links[edge]
             link.tally.sent.add(len(encoding.data), [encoding], link.encoder.matched_shapes)
             link.tally.record([encoding], {leaf.kind: cast(Codec, leaf.codec)})
-            self.used_codecs[source][_NAMES.get(kind, kind)] = str(link.tally.codecs[leaf.kind])
+            self.used_codecs[source][KINDS.get(kind, kind)] = str(link.tally.codecs[leaf.kind])
             self.post_bytes(kind, edge, len(encoding.data), leaf.tensor.nbytes)
             received[edge] = decode_to(encoding, leaf.tensor.device)
             if kind == "sample":
@@ -119,14 +117,14 @@ class Network:
 
     def post_packet(self, kind: str, source: int, targets: Sequence[int], packet: Packet) -> None:
         """Posts weights that the caller has encoded, and decodes itself."""
-        self.used_codecs[source][_NAMES.get(kind, kind)] = str(packet.codec)
+        self.used_codecs[source][KINDS.get(kind, kind)] = str(packet.codec)
         for target in targets:
             self.post_bytes(kind, (source, target), packet.nbytes, 4 * packet.numel)
 
     def post_bytes(self, kind: str, edge: Edge, nbytes: int, raw_nbytes: int) -> None:
         source, target = edge
-        self.exchange.counts.sent(source, _NAMES.get(kind, kind), nbytes, raw_nbytes)
-        self.exchange.counts.received(target, _NAMES.get(kind, kind), nbytes, raw_nbytes)
+        self.exchange.counts.sent(source, KINDS.get(kind, kind), nbytes, raw_nbytes)
+        self.exchange.counts.received(target, KINDS.get(kind, kind), nbytes, raw_nbytes)
         self._posted.append(Flow(source, target, nbytes))
 
     def deliver(self) -> None:

@@ -7,34 +7,31 @@ from copy import deepcopy
 from typing import Any
 
 import torch
-from torch import Tensor, nn
-from torch.optim import Optimizer
+from torch import Tensor
 
-from dance.gan.attached.saving.outside import Players
 from dance.gan.builtin.adaptive import Decision
 from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.d_node import DNode
 from dance.gan.builtin.data.node_data import NodeData
-from dance.gan.builtin.models.build import build_discriminator
 from dance.gan.builtin.models.weights import flatten, list_trained
-from dance.gan.builtin.optimizers import make_optimizer
 from dance.gan.builtin.painting import PainterNode
-from dance.gan.builtin.step import GNode, build_d_node
+from dance.gan.builtin.step import GNode, build_d_node, build_players
 
 
 class Node:
-    """Has both networks, whichever of them the layout uses.
+    """Has both networks, whichever of them the layout uses. Without a `DNode` it is the hub.
 
     Attributes:
         weights: The memory of the trained parameters of both, so that they can be shared without copies.
         d_weights: Its second part, that of the discriminator.
     """
 
-    def __init__(self, g_node: GNode, discriminator: nn.Module, d_optimizer: Optimizer) -> None:
-        self.config = g_node.config
-        self.g_node = g_node
-        self.players = Players(g_node.network, discriminator, g_node.optimizer, d_optimizer)
-        self.decision = Decision(self.config)
-        self.networks = (g_node.network, discriminator)
+    def __init__(self, config: RunConfig, image_shape: Sequence[int], d_node: DNode | None = None) -> None:
+        self.config = config
+        self.g_node = GNode(config, image_shape)
+        self.players = build_players(self.g_node, d_node, image_shape)
+        self.decision = Decision(config)
+        self.networks = (self.players.generator, self.players.discriminator)
         g_parameters, d_parameters = (list(list_trained(network).values()) for network in self.networks)
         self.weights = _join([*g_parameters, *d_parameters])
         self.d_weights = self.weights[sum(map(Tensor.numel, g_parameters)) :]
@@ -53,16 +50,9 @@ class Site(Node):
     def __init__(self, config: RunConfig, data: NodeData, number: int, weight: float) -> None:
         self.d_node = build_d_node(config, data, number)
         self.weight = weight
-        super().__init__(GNode(config, data.shape[1:]), self.d_node.discriminator, self.d_node.optimizer)
+        super().__init__(config, data.shape[1:], self.d_node)
         if isinstance(self.d_node, PainterNode):
             self.g_node.fits[number] = self.d_node.fit
-
-
-def build_hub(config: RunConfig, image_shape: Sequence[int]) -> Node:
-    g_node = GNode(config, image_shape)
-    discriminator = build_discriminator(config, image_shape, g_node.device)
-    _, rate = config.learning_rates()
-    return Node(g_node, discriminator, make_optimizer(config.d_optimizer, discriminator, rate, config))
 
 
 def _join(parameters: Sequence[Tensor]) -> Tensor:

@@ -29,6 +29,7 @@ from dance.gan.builtin.simulate.sharing import (
     Sharing,
     Swap,
 )
+from dance.gan.builtin.step import train_round
 from dance.gan.noise.sectors import Sectors
 
 
@@ -71,9 +72,6 @@ class Layout:
     def finish(self, rounds_done: int) -> None:
         """Runs after the last round and the last checkpoint."""
 
-    def draw_inputs(self, node: int, round_index: int) -> Inputs:
-        return self.sites[node].d_node.draw_inputs(round_index, self._randn[node])
-
 
 class ModelParallel(Layout):
     """AC-GAN and MD-GAN: the hub has the generator, and each site a discriminator."""
@@ -98,7 +96,9 @@ class ModelParallel(Layout):
         matches = matches_images(self.config)
 
         # 1. The hub sends each site a batch of samples.
-        inputs = {node: self.draw_inputs(node, round_index) for node in self.sites}
+        inputs = {
+            node: site.d_node.draw_inputs(round_index, self._randn[node]) for node, site in self.sites.items()
+        }
         with network.computing(HUB, GENERATE):
             samples = self._generate(inputs)
         fakes = network.post("sample", {(HUB, node): samples[node] for node in self.sites})
@@ -191,14 +191,9 @@ class DataParallel(Layout):
 
     def train_round(self, round_index: int) -> None:
         for node, site in self.sites.items():
-            g_node, d_node = site.g_node, site.d_node
             with self.network.computing(node, WHOLE), site.decision.watch(round_index, *site.networks):
-                inputs = self.draw_inputs(node, round_index)
-                fakes = g_node.generate(inputs, d_node.node)
-                d_node.train(round_index, fakes, inputs)
-                torch.autograd.backward(fakes, d_node.compute_feedback(fakes, inputs))
-                g_node.step()
-                d_node.discriminator.zero_grad()  # The next site reuses that memory.
+                train_round(site.g_node, site.d_node, round_index, self._randn[node])
+                site.d_node.discriminator.zero_grad()  # The next site reuses that memory.
         if (round_index + 1 - self.first_round) % self.sharing.every == 0:
             self._exchange(round_index + 1)
 

@@ -29,7 +29,7 @@ from dance.gan.builtin.models.weights import flatten
 from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.builtin.output.reports import Output, Saver, explain_divergence, find_next_pause, is_evaluated
-from dance.gan.builtin.output.rows import count_megabytes
+from dance.gan.builtin.output.rows import is_spent
 from dance.gan.builtin.process import say
 from dance.gan.builtin.session import Session
 from dance.gan.one_shot.container import File
@@ -117,16 +117,10 @@ def _train_to_pause(session: Session, post: Post, nodes: list[_Node]) -> bool:
             session.output.advance(rounds_done)
         if session.meeting is not None:
             session.meeting.rounds_done = rounds_done
-        if session.stop.is_requested or _is_spent(config, post):
+        if session.stop.is_requested or is_spent(config, post.list_rows, post.virtual_s):
             return True
     session.rounds_done = rounds_done
     return rounds_done >= config.rounds
-
-
-def _is_spent(config: RunConfig, post: Post) -> bool:
-    if config.virtual_seconds is not None and post.metrics()["virtual_s"] >= config.virtual_seconds:
-        return True
-    return config.megabytes is not None and count_megabytes(post.list_rows(), config) >= config.megabytes
 
 
 def _get_fixed_codec(config: RunConfig, kind: str) -> Codec | None:
@@ -367,8 +361,8 @@ class _Hub:
             rows = self._post.list_rows()
             self._output.note_rows(rows)
             self._save()
-            is_spent = self._output.is_spent(lambda: rows, self._post.metrics().get("virtual_s", 0.0))
-            is_done = (is_spent or self._rounds_done >= self._config.rounds) and self._distill()
+            has_spent = self._output.is_spent(lambda: rows, self._post.virtual_s)
+            is_done = (has_spent or self._rounds_done >= self._config.rounds) and self._distill()
             generator = self._hub.generator
             self._output.end(
                 self._rounds_done, rows, generator, has_work_left=not is_done, **self._describe()

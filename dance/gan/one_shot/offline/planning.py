@@ -21,8 +21,9 @@ from dance.data.common.label_text import adopt_spellings
 from dance.errors import DanceError
 from dance.gan.builtin.config import HUB, RunConfig
 from dance.gan.builtin.config.defaults import with_learning_rates, with_model_defaults
-from dance.gan.builtin.config.settings import OFFLINE_PLAN_FIELDS, refusal
+from dance.gan.builtin.config.settings import OFFLINE_PLAN_FIELDS
 from dance.gan.builtin.models.gaussians import MIN_CLUSTER_IMAGES
+from dance.gan.common.settings import refusal
 from dance.gan.common.torch_defaults import plain_torch
 from dance.gan.one_shot.container import File, read, write
 from dance.gan.one_shot.experts.hub import Hub

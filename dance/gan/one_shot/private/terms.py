@@ -13,8 +13,8 @@ from typing import Any
 
 from dance.data.common.images import format_shape
 from dance.gan.builtin.config import RunConfig, under_torchrun
-from dance.gan.builtin.config.settings import refusal
 from dance.gan.builtin.data.node_data import is_one_node, is_private
+from dance.gan.common.settings import refusal
 from dance.gan.one_shot.private.budget import LEAST_EPSILON
 from dance.gan.one_shot.private.stages import PrivacyParams
 
