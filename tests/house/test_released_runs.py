@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 import torch
 from processes import HANGS_S
-from released import archives, repeats
+from released import archives, contents, repeats
 from released.run_states import State, read_earlier, read_present
 from torch import Tensor
 
@@ -178,6 +178,41 @@ def test_workers_that_were_saved_between_two_means_all_count_in_the_next(run: Pa
     first, second = before[1]["theta"], before[2]["theta"]
     error = after[1]["theta"] - (first + second) / 2
     assert error.norm() < 0.5 * ((second - first) / 2).norm()
+
+
+def read_residuals(run: Path) -> list[Tensor]:
+    """Returns those of the hub and of two workers. In the engine, the hub's is that of their sum."""
+    folder = max(run.rglob("gan-step-*"))
+    hub, *workers = map(contents.read, sorted(folder.glob("rank-*.safetensors")))
+    if "simulation" in hub["objects"]:
+        residuals = hub["objects"]["simulation"]["sharing"]["residuals"]
+        return [residuals[node] for node in range(3)]
+    return [hub["role"]["residual"] / 2, *(worker["role"]["residual"] for worker in workers)]
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.parametrize("flag", ["--simulate", "--no-simulate"])
+@pytest.mark.parametrize("run", ["0.13.0/runs/data-parallel"], indirect=True)
+def test_the_stored_residuals_enter_the_next_mean(run: Path, flag: str) -> None:
+    """Error feedback loses nothing: a mean keeps the sum of weights and residuals, up to rounding."""
+
+    def add_up(workers: list[State], residuals: list[Tensor]) -> Tensor:
+        weights = torch.stack([torch.cat([worker["w"], worker["theta"]]) for worker in workers])
+        return (weights + torch.stack(residuals[1:])).mean(0) + residuals[0]
+
+    _, *workers = read_by_rank(run).values()
+    files = sorted(max(run.glob("checkpoints/round-*")).glob("node-*.safetensors"))
+    residuals = [contents.read(path)["delta.residual"] for path in files]
+    assert min(residual.abs().max() for residual in residuals) > 1e-4
+    expected = add_up(workers, residuals)
+
+    config = read_json(run / "config.json")
+    period = config["acgan"]["sync_period"]
+    rounds = (config["rounds"] // period + 1) * period
+    assert cli.main(["train", "--resume", str(run), "--rounds", str(rounds), *STILL, flag]) == 0
+    _, *workers = read_present(run).values()
+    torch.testing.assert_close(add_up(workers, read_residuals(run)), expected, rtol=0, atol=1e-6)
 
 
 @pytest.mark.slow

@@ -1,19 +1,22 @@
 """Converts a checkpoint of `dance train` up to version 0.13 into those that `gan.attach` resumes from.
 
-Weights, moving averages, the optimizers' moments and the round carry over. The residuals of compression do
-not, so the first messages after it are those of a new group. The old files are only read.
+Weights, moving averages, the optimizers' moments and the round carry over, and so do the residuals of
+averaged models. Gossip had none: what its codec had left out is in the weights. The old files are only read.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
+from typing import cast
 
 import torch
 from torch import Tensor, nn
 
 from dance.distributed.exchange import Traffic
+from dance.gan.attached import AttachedGan
 from dance.gan.attached.base.rules import Layout
+from dance.gan.attached.saving.checkpoint_files import CheckpointFiles
 from dance.gan.attached.saving.outside import Progress, save_rank
 from dance.gan.builtin.adaptive import find_switch_round
 from dance.gan.builtin.config import RunConfig
@@ -24,6 +27,8 @@ from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.output.usage import Usage
 from dance.gan.builtin.process import say
 from dance.gan.builtin.step import GNode, build_players
+
+RESIDUAL = "residual"  # among the objects of a converted checkpoint
 
 
 def migrate_run(
@@ -59,16 +64,17 @@ def _migrate_rank(
 
     decision = saved.meta["algorithm"]
     switch_round = find_switch_round(config)
-    is_served = config.algorithm == "md-gan" or (config.algorithm, config.layout) == (
-        "ac-gan",
-        "model-parallel",
-    )
+    is_served = (config.algorithm, config.layout) == ("ac-gan", "model-parallel")
+    is_served |= config.algorithm == "md-gan"
     is_served |= decision.get("switched") is not None
     layout: Layout = "model-parallel" if is_served else "data-parallel"
     if not is_served and "theta" not in tensors:
         g_node.optimizer.state.clear()  # without steps the hub takes a worker's networks, and not the reverse
     step = saved.round
     objects = {"g_node": g_node.state_dict(), "decision": {}, "usage": _convert_usage(saved).state_dict()}
+    residual = tensors.get("delta.residual", tensors.get("deltas.residual"))  # of ac-gan, and of fl-gan
+    if residual is not None and not is_served:
+        objects[RESIDUAL] = {"values": residual}
     if switch_round is not None:
         skews = decision["skews"]
         skew = sum(skews) / len(skews) if skews else None
@@ -78,6 +84,18 @@ def _migrate_rank(
             step -= switch_round
     progress = Progress(step, objects, has_halved_sectors=config.acgan.sectors)
     save_rank(target, rank, layout, players, progress)
+
+
+def restore_residual(gan: AttachedGan, folder: Path) -> None:
+    """Gives a data parallel rank the residual of a converted checkpoint. From then on `attach` saves it."""
+    saved = CheckpointFiles(folder, gan.rank).read_newest()
+    if saved is None or RESIDUAL not in saved.objects:
+        return
+    residual = cast(Mapping[str, Tensor], saved.objects[RESIDUAL])["values"]
+    num_sites = len(gan.stats()["nodes"]) - 1
+    state = gan.state_dict()
+    state["role"]["residual"] = residual * num_sites if gan.is_main else residual  # The hub encodes a sum.
+    gan.load_state_dict(state)
 
 
 def _convert_usage(saved: checkpoint.Checkpoint) -> Usage:

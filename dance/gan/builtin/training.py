@@ -17,6 +17,7 @@ from dance.gan.builtin.adaptive import SECOND_ROWS, Decision, find_saved_row, fi
 from dance.gan.builtin.config import HUB
 from dance.gan.builtin.d_node import read_orders
 from dance.gan.builtin.flat_state import pack_generator
+from dance.gan.builtin.migration import restore_residual
 from dance.gan.builtin.models.build import net_shape
 from dance.gan.builtin.models.losses import choose_loss
 from dance.gan.builtin.models.weights import list_trained, read_weights
@@ -101,6 +102,8 @@ class _Rank:
         config = self.config
         gan, is_served = self._attach(row, checkpoints)
         gan.register_for_checkpointing(g_node=self.g_node, decision=self.decision)
+        if config.resume is not None and config.has_hub and not is_served:
+            restore_residual(gan, checkpoints)
         hook = self.g_node.optimizer.register_step_post_hook(lambda *_: self.g_node.end_round())
         if is_served and not gan.is_main:
             hook.remove()

@@ -16,6 +16,7 @@ from dance.gan.attached.saving.outside import Progress, load_rank, save_rank
 from dance.gan.builtin.adaptive import find_saved_row, find_switch_round
 from dance.gan.builtin.config import HUB
 from dance.gan.builtin.flat_state import pack_generator
+from dance.gan.builtin.migration import RESIDUAL
 from dance.gan.builtin.models.build import net_shape
 from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.builtin.output.rows import Row, make_row
@@ -27,6 +28,7 @@ from dance.gan.builtin.session import Session
 from dance.gan.builtin.simulate.network import Network
 from dance.gan.builtin.simulate.nodes import Node, Site
 from dance.gan.builtin.simulate.rounds import DataParallel, Layout, ModelParallel
+from dance.gan.builtin.simulate.sharing import ModelMean
 from dance.gan.common.torch_defaults import seeded
 
 _CHECK_EVERY = 10  # rounds between two looks at the losses, each of which waits for a GPU
@@ -209,6 +211,10 @@ class _Simulation:
         self.layout = self._make_layout()
         if state:
             self.network.load_state_dict(state["network"])
+        objects = {rank: progress.objects for rank, progress in saved.items() if progress is not None}
+        residuals = {rank: own[RESIDUAL]["values"] for rank, own in objects.items() if RESIDUAL in own}
+        if isinstance(self.layout.sharing, ModelMean):
+            self.layout.sharing.load_state_dict({"residuals": residuals})
         if is_exact:
             self.layout.sharing.load_state_dict(state["sharing"])
             for site, losses in zip(self.sites.values(), state["losses"], strict=True):
