@@ -12,11 +12,11 @@ from typing import Literal
 import torch
 
 from dance.codecs import Like
-from dance.gan.attached.base.codecs import Setting
+from dance.gan.attached.base.codecs import GOSSIP_CODEC, LIMITS, Setting, count_bits
 from dance.gan.attached.links.policy import Adaptive
-from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.config import ROUND_MS, RunConfig
 from dance.gan.builtin.data.node_data import NodeData
-from dance.policy.base import Send
+from dance.policy.base import Policy, Send
 from dance.topology import Topology
 
 NEVER = 10**9  # rounds
@@ -105,11 +105,28 @@ class _WithinRound(Adaptive):
         return super().choose(replace(send, budget_s=self._budget_s))
 
 
+class _FittingMean(Policy):
+    """The mean of the discriminators is most of the traffic, and cannot wait as the engine's gossip does.
+
+    So a site's change takes the coarsest safe codec, unless the usual one fits into ``budget_s``.
+    """
+
+    def __init__(self, budget_s: float) -> None:
+        self._budget_s = budget_s
+
+    def choose(self, send: Send) -> Like:
+        fits = count_bits(GOSSIP_CODEC) * send.numel <= 1e6 * send.rate_mbps * self._budget_s
+        return GOSSIP_CODEC if fits or not send.rate_mbps else LIMITS["discriminator"].safe
+
+
 def choose_codec(config: RunConfig, recipe: Recipe) -> Setting:
     """Returns the argument ``codec``. All messages of a round share its ``round_ms`` equally."""
     setting = config.attach_codec()
     if config.round_ms is None:
-        return setting
+        if recipe.topology != "hub" or config.codec_of("gossip") != "auto":
+            return setting
+        mean = _FittingMean(ROUND_MS / 1000 / 4 * (recipe.every or 1))
+        return {**(setting if isinstance(setting, Mapping) else {}), "discriminator": mean}
     rounds_per_message = 1 / 4 if recipe.layout == "model-parallel" else (recipe.every or 1) / 2
     policy = _WithinRound(config.round_ms / 1000 * rounds_per_message)
     if isinstance(setting, Mapping):

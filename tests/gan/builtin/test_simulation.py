@@ -182,6 +182,18 @@ def test_auto_spends_fewer_bytes_on_a_slower_link(tmp_path: Path) -> None:
         assert sent["0.2mbit"]["bytes_sent_by_kind"][kind] < 0.8 * sent["100mbit"]["bytes_sent_by_kind"][kind]
 
 
+def test_auto_coarsens_the_mean_of_the_discriminators_only_on_a_slow_link(tmp_path: Path) -> None:
+    """Three bits for each of 9,000 weights take 25 ms at 1 Mbit/s. A site's change then takes one bit."""
+    config = replace(QUIET, d_widths=(256,), compute="20ms", rounds=40)
+    fixed = train_in(tmp_path / "fixed", config)["bytes_sent_by_node"]["1"]["gossip"]
+    fast, slow = (
+        train_in(tmp_path / links, config, codec="auto", links=links)["bytes_sent_by_node"]["1"]["gossip"]
+        for links in ("100mbit", "0.2mbit")
+    )
+    assert fast == fixed
+    assert slow < 0.6 * fixed
+
+
 def test_a_policy_sees_the_simulated_rate(tmp_path: Path) -> None:
     rates = []
 
