@@ -113,7 +113,7 @@ def _describe_adaptive_layout(summary: Mapping[str, Any]) -> str:
     """Says whether and when AC-GAN switched from the data parallel to the model parallel layout."""
     if summary["switched"] is not None:
         return f"model parallel since round {summary['switched']}"
-    if "delta" in summary["bytes_sent_by_kind"]:  # The nodes have averaged their weights at least once.
+    if "model" in summary["bytes_sent_by_kind"]:  # The nodes have averaged their weights at least once.
         return "data parallel to the end"
     return "data parallel without an exchange: the generator is untrained"
 

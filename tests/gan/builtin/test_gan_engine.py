@@ -139,10 +139,8 @@ def test_a_run_resumed_at_its_end_writes_the_same_files(tmp_path: Path) -> None:
     assert {name: (tmp_path / name).read_bytes() for name in before} == before
 
 
-def test_a_run_resumes_only_whole_and_in_its_own_folder(tmp_path: Path) -> None:
+def test_a_run_resumes_only_whole(tmp_path: Path) -> None:
     train(replace(TINY, out=str(tmp_path / "run"), rounds=2))
-    with pytest.raises(ValueError, match="continues in its own folder"):
-        train(RunConfig(resume=str(tmp_path / "run"), out=str(tmp_path / "other")))
     for part in ("best", "checkpoints", "checkpoints/round-00000002"):
         with pytest.raises(ValueError, match="only a part of a run"):
             train(RunConfig(resume=str(tmp_path / "run" / part)))

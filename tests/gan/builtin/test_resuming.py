@@ -44,6 +44,36 @@ def _assert_equal_generators(first: Path, second: Path) -> None:
     torch.testing.assert_close(one, other, rtol=0, atol=0)
 
 
+def _read_files(folder: Path) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+@pytest.mark.parametrize("algorithm", ["ac-gan", "experts"])
+def test_another_folder_gets_a_branch_of_the_run(algorithm: str, tmp_path: Path) -> None:
+    _train(tmp_path / "whole", algorithm=algorithm, rounds=8)
+    trunk = _train(tmp_path / "trunk", algorithm=algorithm).folder
+    files = _read_files(trunk)
+    branch = tmp_path / "branches" / "first"
+    for rounds in (6, 8):  # the second call finds the copy
+        assert train(RunConfig(resume=str(trunk), out=str(branch), rounds=rounds)).folder == branch
+    assert _read_files(trunk) == files
+    assert [path.name for path in branch.parent.iterdir()] == ["first"]
+    assert (branch / "private").stat().st_mode & 0o077 == 0
+    _assert_equal_generators(tmp_path / "whole", branch)
+
+
+def test_a_branch_replaces_no_files(tmp_path: Path) -> None:
+    _train(tmp_path / "trunk")
+    _train(tmp_path / "other run")
+    (tmp_path / "notes").mkdir()
+    (tmp_path / "notes" / "config.json").write_text("mine")
+    files = _read_files(tmp_path)
+    for name in ("other run", "notes"):
+        with pytest.raises(ValueError, match="choose another --out"):
+            train(RunConfig(resume=str(tmp_path / "trunk"), out=str(tmp_path / name), rounds=6))
+    assert _read_files(tmp_path) == files
+
+
 def test_a_first_checkpoint_that_was_broken_off_counts_for_nothing(tmp_path: Path) -> None:
     """The generator is written last."""
     _train(tmp_path / "whole")

@@ -52,7 +52,7 @@ ALGORITHMS = tuple(name for name in get_args(Algorithm) if name not in ALIASES)
 MODELS = ("mlp", "dcgan", "sngan")  # their generators and discriminators can be combined
 HUB = 0  # the node that writes the run's folder
 AUTO = "auto"  # the value of `resume` that resumes `out` if it has a checkpoint
-ROUND_MS = 100.0  # the time budget of an expert's message with the codec auto, unless `round_ms` sets one
+ROUND_MS = 100.0  # for the weights that travel in a round with the codec auto, unless `round_ms` is set
 # The kinds of tensors of `dance.gan.attach` that each key of `codecs` stands for.
 _ENGINE_KINDS = {
     "image": ("image", "sample"),
@@ -236,8 +236,8 @@ class RunConfig:
     out: str | None = None
     """Output folder; by default runs/ALGORITHM-DATA."""
     resume: str | None = None
-    """Resume the run in this folder from its last checkpoint. auto resumes --out if it has a checkpoint, and
-    otherwise starts a new run."""
+    """Resume the run in this folder from its last checkpoint; with another --out, a copy of it. auto resumes
+    --out if it has a checkpoint, and otherwise starts a new run."""
     evaluate_every: Count = 500
     """Rounds between two evaluations; 0 evaluates only at the end."""
     evaluate_at: tuple[int, ...] = ()

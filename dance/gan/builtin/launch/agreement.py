@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Collection
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -21,6 +22,7 @@ from dance.gan.builtin.config.validation import is_custom_network
 from dance.gan.builtin.data.node_data import FOLDERS
 from dance.gan.builtin.meeting import Plan, SharedError, find_differing_node
 from dance.gan.builtin.models.custom import is_process_local
+from dance.gan.builtin.output.report import copy_run
 from dance.gan.common.settings import format_flag
 
 # The settings that stay at their machine.
@@ -64,6 +66,8 @@ def follow_plan(config: RunConfig, named: Collection[str], plan: Plan, node: int
                 f"node {node}; start all with the same value"
             )
     config = replace(RunConfig.from_json(values), **config.objects())
+    if plan.resumes and config.resume is not None and config.resume != AUTO:
+        copy_run(Path(config.resume), config.folder)
     saved_path = config.folder / "config.json"
     if plan.resumes and plan.settings["data"] == _FILES and "data" not in given_names and saved_path.exists():
         config = replace(config, data=reveal_data(read_json(saved_path), config.folder)["data"])

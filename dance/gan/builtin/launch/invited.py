@@ -29,6 +29,7 @@ from dance.gan.builtin.config.named_settings import (
 )
 from dance.gan.builtin.config.settings import PAINTER
 from dance.gan.builtin.config.validation import validate
+from dance.gan.builtin.output.report import SITES
 from dance.gan.common.ranks import MAX_RESTARTS
 from dance.gan.common.settings import check_accepted, refusal
 from dance.sites.invitation import HUB, Invitation
@@ -55,7 +56,6 @@ _PRIVACY_LIMITS = ("epsilon", "delta")  # for which a site accepts a lower value
 _DEFAULT_EPSILON = 1.0
 _NETWORK_SETTINGS = ("model", "generator", "discriminator")  # which may name a function to import
 _CONVERSION_SETTINGS = ("image_size", "image_channels")  # in which a site may differ from the hub
-_SITES_FILE = "sites.json"  # in the hub's folder: the site of each node
 _TRAIN_FOLDER_NAME = re.compile(r"(?<![a-z])(?:train|training|trn)(?![a-z])", re.IGNORECASE)
 
 
@@ -115,13 +115,11 @@ class HubJob(Job):
         else:
             assert config.resume is not None
             folder = Path(config.resume)
-        sites_file = folder / _SITES_FILE
+        sites_file = folder / SITES
         if not sites_file.is_file():
             if config.resume == AUTO:
                 return new_run
-            raise refusal(
-                "resume", f"{folder} has no {_SITES_FILE}; give the folder of a run with invitations"
-            )
+            raise refusal("resume", f"{folder} has no {SITES}; give the folder of a run with invitations")
         site_by_node = read_json(sites_file)
         # Resolve as rank 0 would, with the nodes of that run.
         os.environ.update(RANK="0", WORLD_SIZE=str(len(site_by_node)))
@@ -153,7 +151,7 @@ class HubJob(Job):
         config = self._make_config(plan.ranks)
         config.folder.mkdir(parents=True, exist_ok=True)
         sites_json = json.dumps(plan.ranks, ensure_ascii=False) + "\n"
-        write_atomic(config.folder / _SITES_FILE, sites_json.encode())
+        write_atomic(config.folder / SITES, sites_json.encode())
         # When a site joins, all nodes start again. A run that has begun has a folder among the checkpoints.
         saved_names = {path.name for path in config.folder.glob("checkpoints/*")}
         if self._earlier_names is None:

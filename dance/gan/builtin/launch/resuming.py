@@ -19,6 +19,7 @@ from dance.gan.builtin.config.settings import OUTPUT_AND_BUDGET_FIELDS
 from dance.gan.builtin.data.node_data import is_one_node
 from dance.gan.builtin.migration import migrate_run
 from dance.gan.builtin.output import checkpoint
+from dance.gan.builtin.output.report import copy_run
 from dance.gan.builtin.process import say
 from dance.gan.builtin.session import Session
 
@@ -38,7 +39,11 @@ def find_run_id(config: RunConfig) -> str:
     """Returns the id of the run that is resumed, or a new one."""
     if config.resume is None:
         return os.urandom(7).hex()
-    return str(_load_newest(config.folder).meta["session"] or _UNNAMED)
+    return _read_run_id(config.folder)
+
+
+def _read_run_id(folder: Path) -> str:
+    return str(_load_newest(folder).meta["session"] or _UNNAMED)
 
 
 def migrate_checkpoints(session: Session) -> None:
@@ -83,7 +88,8 @@ def load_resumed_config(config: RunConfig, named: Collection[str] = ()) -> RunCo
     """Returns the saved config of the run in `config.resume`, with the changes that are allowed.
 
     A setting at its default counts as given only if it is in `named` (nested ones dotted). `rounds` also
-    counts if nothing is named and the run has done all of its own rounds.
+    counts if nothing is named and the run has done all of its own rounds. With another `out`, the run is
+    copied there.
 
     Raises:
         ValueError: Another setting is given with another value than the run began with.
@@ -93,10 +99,6 @@ def load_resumed_config(config: RunConfig, named: Collection[str] = ()) -> RunCo
     round_folder = checkpoint.newest_readable(folder, HUB, say)
     if round_folder.parent != folder / "checkpoints":
         raise ValueError(f"resume: {folder} is only a part of a run; give the folder of the whole run")
-    if config.folder.resolve() != folder.resolve():
-        raise ValueError(
-            f"resume: a run continues in its own folder; drop --out, or copy {folder} there first"
-        )
     config_path = folder / "config.json"
     if config_path.is_file():
         saved_config = RunConfig.from_json(reveal_data(read_json(config_path), folder))
@@ -108,8 +110,17 @@ def load_resumed_config(config: RunConfig, named: Collection[str] = ()) -> RunCo
         changes["rounds"] = config.rounds
     if under_torchrun() and not config.simulate and saved_config.is_resizable:
         changes["d_nodes"] = max(1, int(os.environ["WORLD_SIZE"]) - saved_config.has_hub)
-    changes |= {"resume": config.resume, "out": str(folder), "device": config.device, **config.objects()}
-    return replace(saved_config, **changes)
+    if config.folder.resolve() != folder.resolve():
+        _branch_run(folder, config.folder)
+    changes |= dict.fromkeys(("resume", "out"), str(config.folder))
+    return replace(saved_config, device=config.device, **changes | config.objects())
+
+
+def _branch_run(source: Path, target: Path) -> None:
+    """A repeated command goes on with the copy that it has made."""
+    copy_run(source, target)
+    if checkpoint.latest(target, HUB) is None or _read_run_id(target) != _read_run_id(source):
+        raise ValueError(f"resume: {target} has other files than a copy of {source}; choose another --out")
 
 
 def _collect_changes(

@@ -109,7 +109,7 @@ def load(path: Path, node_id: int) -> Checkpoint:
             )
         tensors = from_bytes(payload)
     except FileNotFoundError as error:
-        remedy = "resume from another round's folder beside it, or start without --resume"
+        remedy = "restore it, or start without --resume"
         raise DanceError(f"checkpoint {error.filename} is missing; {remedy}") from error
     except OSError as error:
         name = error.filename or path

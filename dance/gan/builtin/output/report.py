@@ -4,13 +4,22 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
+import tempfile
 from collections.abc import Mapping, Sequence
 from importlib.util import find_spec
 from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from dance.base.files import clear_leftovers, explain_write_errors, to_json_value, write_atomic, write_file
+from dance.base.files import (
+    clear_leftovers,
+    explain_write_errors,
+    make_folder,
+    to_json_value,
+    write_atomic,
+    write_file,
+)
 from dance.errors import DanceError, UnavailableError
 from dance.gan.builtin.config.data_paths import hide_data
 from dance.gan.builtin.output.curves import curves_png
@@ -20,6 +29,7 @@ from dance.gan.common.settings import PRIVATE
 if TYPE_CHECKING:
     import torch
 
+SITES = "sites.json"  # at the hub of a run with invitations: the site of each node
 _EVALUATION = "evaluation.json"  # until version 0.13
 # What a run writes, besides sent*.json.
 _FILES = (
@@ -168,6 +178,24 @@ class RunWriter:
         private = self.out / PRIVATE
         _move([*private.glob("*.png"), private / "earlier"], private / folder.name)
         self.set_aside = folder
+
+
+def copy_run(source: Path, target: Path) -> None:
+    """Copies a run into ``target``, unless that has files. An interrupted copy leaves it as it was."""
+    if any(target.glob("*")) or not source.is_dir():
+        return
+    make_folder(target.parent)
+    paths = [*(source / name for name in (*_FILES, PRIVATE, SITES)), *source.glob("sent*.json")]
+    with explain_write_errors(target), tempfile.TemporaryDirectory(dir=target.parent, prefix=".") as folder:
+        copy = Path(folder, "run")
+        copy.mkdir()
+        for path in filter(Path.exists, paths):
+            (shutil.copytree if path.is_dir() else shutil.copy2)(path, copy / path.name)
+        try:
+            copy.rename(target)
+        except OSError:
+            if not any(target.glob("*")):  # or else another node of this machine was faster
+                raise
 
 
 def _move(paths: Sequence[Path], folder: Path) -> None:
