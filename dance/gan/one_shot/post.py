@@ -143,7 +143,8 @@ class _SimulatedPost(Post):
     def _put(self, source: int, target: int, topic: str, packets: Packets, metadata: dict[str, Any]) -> None:
         self._files[source, target, topic] = encode_file(topic.partition("/")[0], metadata, packets.values())
         for kind, packet in packets.items():
-            self._network.post_packet(kind, source, [target], packet)
+            nbytes = raw_nbytes(packet.numel, packet.dtype)
+            self._network.post_bytes(kind, (source, target), packet.nbytes, nbytes)
 
     def _take(self, source: int, target: int, topic: str) -> File:
         self._network.deliver()
