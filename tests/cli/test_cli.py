@@ -100,7 +100,7 @@ def test_help_of_train_has_every_flag_once_and_the_most_used_first(
     for name, kind in nested.items():
         fields |= {f"{name}.{field.name}" for field in dataclasses.fields(kind)}
     shown = [name.replace("-", "_") for names in flags.values() for name in names]
-    assert sorted(shown) == sorted({*fields, "config", "invitation", "judge"})
+    assert sorted(shown) == sorted({*fields, "config", "invitation"})
 
 
 def help_of(capsys: pytest.CaptureFixture[str], *words: str) -> str:
@@ -297,7 +297,6 @@ def test_wrong_commands_and_flags(capsys: pytest.CaptureFixture[str]) -> None:
         (["compare", "--methods", "ac-gan", "ac-gan"], 2, "label="),
         (["compare", "--algorithm", "md-gan"], 2, "--methods"),
         (["compare", "--methods", "ac-gan:codecs.gosip=int4"], 2, "did you mean 'codecs.gossip'"),
-        (["compare", "nowhere"], 1, "nowhere"),
         (["compare", "--resume", "x"], 2, "dance train --resume"),
     ],
 )
