@@ -8,6 +8,7 @@ import re
 import signal
 import subprocess
 import sys
+import time
 from dataclasses import replace
 from pathlib import Path
 
@@ -18,6 +19,7 @@ from torch import nn
 
 from dance.base.launch import EXIT_INTERRUPTED
 from dance.gan import RunConfig, load_generator
+from dance.gan.builtin.meeting import SILENT_S
 from dance.gan.builtin.models import NetShape, mlp
 from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.run import train
@@ -82,6 +84,19 @@ def test_the_launcher_brings_back_the_hub_and_all_d_nodes(algorithm: str, tmp_pa
         _stopped(process)
     assert not (tmp_path / "previous-1").exists()
     assert json.loads((tmp_path / "summary.json").read_text())["rounds"] > later_round
+
+
+def test_the_hub_of_experts_saves_again_after_all_nodes_were_silent(tmp_path: Path) -> None:
+    with _train("--algorithm", "experts", "--rounds", "100000", "--out", str(tmp_path)) as process:
+        wait_for(lambda: _find_saved_round(tmp_path) > 0, process)
+        for node in (1, 2):
+            _signal_node(node, signal.SIGSTOP)
+        time.sleep(SILENT_S + 3)
+        later_round = _find_saved_round(tmp_path) + 30
+        for node in (1, 2):
+            _signal_node(node, signal.SIGCONT)
+        wait_for(lambda: _find_saved_round(tmp_path) > later_round, process)
+        _stopped(process)
 
 
 def test_a_node_that_misses_the_end_ends_too(tmp_path: Path) -> None:

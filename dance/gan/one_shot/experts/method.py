@@ -298,6 +298,8 @@ class _Hub:
             return file.parse(_Progress).is_last or file.parse(_Progress).round >= pause
 
         files = self._post.collect("generator", is_new, awaits_lost=False)
+        if not files:  # There is nobody to go on with, so the hub waits for nodes that return.
+            files = self._post.collect("generator", is_new)
         reports = [file.parse(_Progress) for file in files.values()]
         if all(report.is_last for report in reports):
             return True
