@@ -126,25 +126,33 @@ def resume(run: Path, *flags: str) -> tuple[dict[int, State], dict[int, State]]:
     return before, read_present(run)
 
 
+def read_stored_residuals(run: Path) -> list[Tensor]:
+    """Returns those of averaged models, by node."""
+    states = map(contents.read, sorted(max(run.glob("checkpoints/round-*")).glob("node-*.safetensors")))
+    return [state["delta.residual"] for state in states if "delta.residual" in state]
+
+
 def count_steps(state: State, prefix: str) -> int:
     return int(state.get(f"{prefix}count", state.get(f"{prefix}counts", torch.zeros(1)))[0])
 
 
-def assert_within_hull(now: Tensor, then: list[Tensor]) -> None:
-    """Nodes may have averaged, swapped or gossiped. Codecs err by less than the nodes differ."""
+def assert_within_hull(now: Tensor, then: list[Tensor], owed: float) -> None:
+    """Nodes may have averaged, swapped or gossiped. Codecs err by less than the nodes differ, and owe."""
     stacked = torch.stack(then)
     low, high = stacked.amin(0), stacked.amax(0)
-    margin = float((high - low).max()) + 1e-6
+    margin = float((high - low).max()) + owed + 1e-6
     assert (now >= low - margin).all()
     assert (now <= high + margin).all()
 
 
-def check_resumed(before: dict[int, State], after: dict[int, State], local_steps: int) -> None:
+def check_resumed(
+    before: dict[int, State], after: dict[int, State], local_steps: int, owed: float = 0
+) -> None:
     for name in ("w", "theta"):
         then = [state[name] for state in before.values() if name in state]
         for rank, state in before.items():
             if name in state:
-                assert_within_hull(after[rank][name], then)
+                assert_within_hull(after[rank][name], then, owed)
     for rank, state in before.items():
         if count_steps(state, "d_solver."):
             assert count_steps(after[rank], "d_solver.") == count_steps(state, "d_solver.") + local_steps
@@ -155,7 +163,8 @@ def check_resumed(before: dict[int, State], after: dict[int, State], local_steps
 @pytest.mark.parametrize("run", [*RELEASED, *VARIANTS], indirect=True)
 def test_a_run_resumes_in_a_simulation(run: Path) -> None:
     local_steps = read_json(run / "config.json")["local_steps"]
-    check_resumed(*resume(run, "--simulate"), local_steps)
+    owed = sum(float(residual.abs().max()) for residual in read_stored_residuals(run))
+    check_resumed(*resume(run, "--simulate"), local_steps, owed)
 
 
 @pytest.mark.slow
@@ -167,17 +176,6 @@ def test_a_run_resumes_in_a_simulation(run: Path) -> None:
 )
 def test_a_run_resumes_in_processes(run: Path) -> None:
     check_resumed(*resume(run, "--no-simulate"), local_steps=1)
-
-
-@pytest.mark.slow
-@pytest.mark.processes
-@pytest.mark.parametrize("run", ["undecided"], indirect=True)
-def test_workers_that_were_saved_between_two_means_all_count_in_the_next(run: Path) -> None:
-    """The mean of the changes is rounded twice to three bits, which leaves less than half of their size."""
-    before, after = resume(run, "--no-simulate")
-    first, second = before[1]["theta"], before[2]["theta"]
-    error = after[1]["theta"] - (first + second) / 2
-    assert error.norm() < 0.5 * ((second - first) / 2).norm()
 
 
 def read_residuals(run: Path) -> list[Tensor]:
@@ -192,9 +190,16 @@ def read_residuals(run: Path) -> list[Tensor]:
 
 @pytest.mark.slow
 @pytest.mark.processes
-@pytest.mark.parametrize("flag", ["--simulate", "--no-simulate"])
-@pytest.mark.parametrize("run", ["0.13.0/runs/data-parallel"], indirect=True)
-def test_the_stored_residuals_enter_the_next_mean(run: Path, flag: str) -> None:
+@pytest.mark.parametrize(
+    ("run", "flag"),
+    [
+        ("0.13.0/runs/data-parallel", "--simulate"),
+        ("0.13.0/runs/data-parallel", "--no-simulate"),
+        ("undecided", "--no-simulate"),  # its workers were saved between two means
+    ],
+    indirect=["run"],
+)
+def test_all_workers_and_their_residuals_enter_the_next_mean(run: Path, flag: str) -> None:
     """Error feedback loses nothing: a mean keeps the sum of weights and residuals, up to rounding."""
 
     def add_up(workers: list[State], residuals: list[Tensor]) -> Tensor:
@@ -202,14 +207,15 @@ def test_the_stored_residuals_enter_the_next_mean(run: Path, flag: str) -> None:
         return (weights + torch.stack(residuals[1:])).mean(0) + residuals[0]
 
     _, *workers = read_by_rank(run).values()
-    files = sorted(max(run.glob("checkpoints/round-*")).glob("node-*.safetensors"))
-    residuals = [contents.read(path)["delta.residual"] for path in files]
+    residuals = read_stored_residuals(run)
     assert min(residual.abs().max() for residual in residuals) > 1e-4
     expected = add_up(workers, residuals)
 
     config = read_json(run / "config.json")
     period = config["acgan"]["sync_period"]
-    rounds = (config["rounds"] // period + 1) * period
+    rounds = config["rounds"] + 1
+    if flag == "--simulate":  # which saves before the mean that ends a run between two others
+        rounds += -rounds % period
     assert cli.main(["train", "--resume", str(run), "--rounds", str(rounds), *STILL, flag]) == 0
     _, *workers = read_present(run).values()
     torch.testing.assert_close(add_up(workers, read_residuals(run)), expected, rtol=0, atol=1e-6)
