@@ -4,21 +4,33 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
+import tempfile
 from collections.abc import Mapping, Sequence
 from importlib.util import find_spec
 from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from dance.base.files import clear_leftovers, explain_write_errors, to_json_value, write_atomic, write_file
+from dance.base.files import (
+    clear_leftovers,
+    explain_write_errors,
+    make_folder,
+    to_json_value,
+    write_atomic,
+    write_file,
+)
 from dance.errors import DanceError, UnavailableError
-from dance.gan.builtin.config.data_paths import PRIVATE, hide_data
-from dance.gan.common.pictures import curves_png, samples_png
+from dance.gan.builtin.config.data_paths import hide_data
+from dance.gan.builtin.output.curves import curves_png
+from dance.gan.common.pictures import samples_png
+from dance.gan.common.settings import PRIVATE
 
 if TYPE_CHECKING:
     import torch
 
-EVALUATION = "evaluation.json"  # of `dance train --judge`
+SITES = "sites.json"  # at the hub of a run with invitations: the site of each node
+_EVALUATION = "evaluation.json"  # until version 0.13
 # What a run writes, besides sent*.json.
 _FILES = (
     "config.json",
@@ -35,7 +47,7 @@ _FILES = (
     "pictures",
     "tensorboard",  # until version 0.13
     "exports",
-    EVALUATION,
+    _EVALUATION,
 )
 _EXPORTS = ("generator.pt2", "generator.safetensors")
 _WITH_REAL_IMAGES = ("latest.png", "real.png", "pictures", "tensorboard")  # in a run without `private`
@@ -62,7 +74,7 @@ class RunWriter:
             self._make_private()
             if not resumes:
                 self._set_aside()
-            (self.out / EVALUATION).unlink(missing_ok=True)  # of a generator that is about to change
+            (self.out / _EVALUATION).unlink(missing_ok=True)  # of a generator that is about to change
         self._write_json("config.json", hide_data(config, self.out) if "data" in config else config)
 
     def continue_after(self, rounds_done: int) -> None:
@@ -166,6 +178,24 @@ class RunWriter:
         private = self.out / PRIVATE
         _move([*private.glob("*.png"), private / "earlier"], private / folder.name)
         self.set_aside = folder
+
+
+def copy_run(source: Path, target: Path) -> None:
+    """Copies a run into ``target``, unless that has files. An interrupted copy leaves it as it was."""
+    if any(target.glob("*")) or not source.is_dir():
+        return
+    make_folder(target.parent)
+    paths = [*(source / name for name in (*_FILES, PRIVATE, SITES)), *source.glob("sent*.json")]
+    with explain_write_errors(target), tempfile.TemporaryDirectory(dir=target.parent, prefix=".") as folder:
+        copy = Path(folder, "run")
+        copy.mkdir()
+        for path in filter(Path.exists, paths):
+            (shutil.copytree if path.is_dir() else shutil.copy2)(path, copy / path.name)
+        try:
+            copy.rename(target)
+        except OSError:
+            if not any(target.glob("*")):  # or else another node of this machine was faster
+                raise
 
 
 def _move(paths: Sequence[Path], folder: Path) -> None:

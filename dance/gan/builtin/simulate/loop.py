@@ -15,6 +15,7 @@ from dance.gan.attached.saving.outside import Progress, load_rank, save_rank
 from dance.gan.builtin.adaptive import find_saved_row, find_switch_round
 from dance.gan.builtin.config import HUB
 from dance.gan.builtin.flat_state import pack_generator
+from dance.gan.builtin.migration import RESIDUAL
 from dance.gan.builtin.models.build import net_shape
 from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.builtin.output.rows import Row, make_row
@@ -24,8 +25,9 @@ from dance.gan.builtin.process import say
 from dance.gan.builtin.recipes import choose_codec, choose_recipe, weigh_sites
 from dance.gan.builtin.session import Session
 from dance.gan.builtin.simulate.network import Network
-from dance.gan.builtin.simulate.nodes import Node, Site, build_hub
+from dance.gan.builtin.simulate.nodes import Node, Site
 from dance.gan.builtin.simulate.rounds import DataParallel, Layout, ModelParallel
+from dance.gan.builtin.simulate.sharing import ModelMean
 from dance.gan.common.torch_defaults import seeded
 from dance.state.optimizer_states import Stateful
 
@@ -58,7 +60,7 @@ class _Simulation:
             index + config.has_hub: Site(config, part, index + 1, weight)
             for index, (part, weight) in enumerate(zip(parts, weigh_sites(config, parts), strict=True))
         }
-        self.main = build_hub(config, self.shape) if config.has_hub else self.sites[HUB]
+        self.main = Node(config, self.shape) if config.has_hub else self.sites[HUB]
         self.nodes: dict[int, Node] = {HUB: self.main, **self.sites}
         self.has_halved_sectors = False
         self._has_failed_to_save = False
@@ -73,7 +75,7 @@ class _Simulation:
             output.advance(self.rounds_done)
             if output.saves_at(self.rounds_done):
                 self._try_to_save()
-            if output.is_due(self.rounds_done, self._list_rows):
+            if output.is_due(self.rounds_done):
                 output.record(self.rounds_done, self._list_rows(), self._finish(), **self._measure())
         if self.rounds_done > self._saved_round:
             self._save()
@@ -209,6 +211,10 @@ class _Simulation:
         self.layout = self._make_layout()
         if state:
             self.network.load_state_dict(state["network"])
+        objects = {rank: progress.objects for rank, progress in saved.items() if progress is not None}
+        residuals = {rank: own[RESIDUAL]["values"] for rank, own in objects.items() if RESIDUAL in own}
+        if isinstance(self.layout.sharing, ModelMean):
+            self.layout.sharing.load_state_dict({"residuals": residuals})
         if is_exact:
             self.layout.sharing.load_state_dict(state["sharing"])
             for site, losses in zip(self.sites.values(), state["losses"], strict=True):
