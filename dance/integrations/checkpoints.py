@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Protocol, TypedDict
+from typing import Any, TypedDict
 
 import numpy as np
 import torch
@@ -22,17 +22,10 @@ from dance.integrations.division import find_first_answer
 from dance.integrations.patching import warn
 from dance.integrations.run import Run
 from dance.local_sgd.ignored import find_ignored
+from dance.state.optimizer_states import Stateful
 from dance.synchronous.training_state import list_params
 
 _MAX_COUNTER_NUMEL = 1 << 16  # larger integer buffers are quantized weights, which do not change
-
-
-class Stateful(Protocol):
-    """An object whose state can be saved, such as a scheduler."""
-
-    def state_dict(self) -> dict[str, Any]: ...
-
-    def load_state_dict(self, state: dict[str, Any], /) -> object: ...
 
 
 @dataclass(kw_only=True)

@@ -18,11 +18,14 @@ import numpy as np
 import torch
 from torch.utils.data import Dataset, IterableDataset
 
+from dance.state.random_state import get_random_state, set_random_state
+
 INCOMPARABLE_STREAMS = (
     "the streams cannot be compared, since reading uses up their examples, fails, or gives others each time. "
     "Pass own_data=True to dance.integrations.attach if each rank should read all of its stream, or "
     "own_data=False if all ranks have one stream and should divide it"
 )
+_CPU = torch.device("cpu")
 _COMPARED_EXAMPLES = 4
 _DIGEST_NBYTES = 8
 _MAX_DATASET_SCAN_S = 20.0
@@ -157,11 +160,8 @@ def _seed_generators(seed: int) -> None:
 @contextmanager
 def _restore_generators() -> Iterator[None]:
     """Restores the global random generators after the block."""
-    python_state = random.getstate()
-    numpy_state = np.random.get_state()  # noqa: NPY002
+    state = get_random_state(_CPU)
     try:
-        with torch.random.fork_rng(devices=[]):
-            yield
+        yield
     finally:
-        random.setstate(python_state)
-        np.random.set_state(numpy_state)  # noqa: NPY002
+        set_random_state(state, _CPU)

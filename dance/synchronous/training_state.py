@@ -6,7 +6,7 @@ import hashlib
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import islice
-from typing import Any, Protocol, TypedDict, runtime_checkable
+from typing import TypedDict
 
 from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
@@ -16,7 +16,7 @@ from dance.distributed.groups.model_tensors import digest
 from dance.lowrank.look_ahead import LookAhead, LookAheadSnapshot
 from dance.lowrank.settings import Setting, may_be_late
 from dance.pace.report import Pace
-from dance.state.optimizer_states import load_state, save_state
+from dance.state.optimizer_states import Stateful, load_state, save_state
 from dance.synchronous.averager import AveragerState, GradientAverager
 from dance.synchronous.compression import GradientCodec, RoundMean
 from dance.synchronous.riders import ChangingTensors, Rider
@@ -26,15 +26,6 @@ from dance.synchronous.state_transfer import list_tensors, map_tensors
 _MAX_COPIES = 16
 _TENSOR_OVERHEAD_NBYTES = 1 << 14
 _STATE_OVERHEAD_NBYTES = 1 << 24
-
-
-@runtime_checkable
-class Stateful(Protocol):
-    """An object of the script that all ranks keep equal, such as a scheduler."""
-
-    def state_dict(self) -> Any: ...
-
-    def load_state_dict(self, state: Any, /) -> object: ...
 
 
 class Counters(TypedDict):

@@ -9,7 +9,7 @@ from dance.integrations.attachment import Attachment
 from dance.integrations.report import Notices
 from dance.integrations.synchronous.node import Node, Options
 from dance.integrations.synchronous.scheduled_node import ScheduledNode
-from dance.synchronous.training_state import Stateful
+from dance.state.optimizer_states import Stateful
 
 
 class SynchronousAttachment(Attachment):

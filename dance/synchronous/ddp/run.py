@@ -24,6 +24,7 @@ from dance.codecs import Like
 from dance.distributed.members import Members
 from dance.lowrank.look_ahead import Length, LookAhead
 from dance.lowrank.settings import may_be_late
+from dance.state.optimizer_states import Stateful
 from dance.synchronous.compression import parse_codec
 from dance.synchronous.ddp.enumeration import enumerate_epoch
 from dance.synchronous.ddp.models import check_arguments, find_models
@@ -32,7 +33,6 @@ from dance.synchronous.ddp.sized import SizedGenerator, SizedIterable
 from dance.synchronous.ddp.worker import Worker
 from dance.synchronous.loop import Quorum
 from dance.synchronous.migration import convert_node
-from dance.synchronous.training_state import Stateful
 
 _LOG = logging.getLogger("dance")
 _VERSION = 1

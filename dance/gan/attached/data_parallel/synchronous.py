@@ -18,7 +18,6 @@ from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from dance.base.packing import pack
 from dance.batch_norm import AllSitesNorm, find_layers_before_head
 from dance.codecs import Like
 from dance.distributed.groups.meters import GroupLink
@@ -30,6 +29,7 @@ from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.data_parallel.comparisons import ComparisonCheck
 from dance.gan.attached.data_parallel.unseen_steps import UnseenSteps
 from dance.gan.attached.diagnostics import habits
+from dance.gan.attached.saving.schedule import can_store
 from dance.lowrank.look_ahead import LookAhead, compute_lag
 from dance.lowrank.settings import LowRankCodec
 from dance.state.optimizer_states import Stateful
@@ -94,15 +94,8 @@ def is_common_state(target: object) -> TypeGuard[Stateful]:
     attributes = getattr(target, "__dict__", {}).values()
     if isinstance(target, Optimizer) or not isinstance(target, Stateful):
         return False
-    return any(isinstance(value, (Optimizer, LRScheduler)) for value in attributes) and _can_travel(target)
-
-
-def _can_travel(target: Stateful) -> bool:
-    try:
-        pack(target.state_dict())
-    except ValueError:
-        return False
-    return True
+    is_scheduler = any(isinstance(value, (Optimizer, LRScheduler)) for value in attributes)
+    return is_scheduler and can_store(target.state_dict())
 
 
 class SharedModule:

@@ -216,14 +216,14 @@ def _compute_factor(group: Mapping[str, Any]) -> float:
 
 def read_state(scheduler: LRScheduler) -> dict[str, Any]:
     """Returns its state without the entries that the script builds again, such as a function."""
-    return {name: value for name, value in scheduler.state_dict().items() if _can_store(value)}
+    return {name: value for name, value in scheduler.state_dict().items() if can_store(value)}
 
 
-def _can_store(value: object) -> bool:
+def can_store(value: object) -> bool:
     if isinstance(value, (int, float, str)):
         return True
     if isinstance(value, list):
-        return all(map(_can_store, value))
+        return all(map(can_store, value))
     try:
         pack(value)
     except ValueError:
