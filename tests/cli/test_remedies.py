@@ -29,7 +29,7 @@ ACGAN = f"{TRAIN} --algorithm ac-gan"
 RESUME = f"train --resume run --conditional {_TINY} --rounds 2"
 SUMMARY = "by-hand summary --name c --out c.summary"
 PLAN = "by-hand plan a.summary b.summary --out plans"
-COMPARE = f"compare --methods md-gan --seeds 0 --no-rivals --data grey.npz {_TINY}"
+COMPARE = f"compare --methods md-gan --seeds 0 --data grey.npz {_TINY}"
 
 MISTAKES = [
     f"{TRAIN} --image-fit pad",
@@ -47,8 +47,6 @@ MISTAKES = [
     f"{TRAIN} --algorithm standalone --codecs model=int8",
     f"{TRAIN} --discriminator own_networks:discriminator --d-norm spectral",
     f"{ACGAN} --layout data-parallel --g-nodes 2",
-    f"{ACGAN} --layout data-parallel --acgan.aggregation gradient",
-    f"{ACGAN} --acgan.g-sync choco",
     f"{ACGAN} --acgan.period 2",
     f"{ACGAN} --acgan.feedback-weights ua --r1 0",
     f"{ACGAN} --acgan.feedback-weights ua --loss hinge",

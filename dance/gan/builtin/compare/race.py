@@ -1,4 +1,4 @@
-"""The paper's experiment in five minutes: AC-GAN against its baselines, over slow links that change.
+"""The paper's experiment in a few minutes: AC-GAN against its baselines, over slow links that change.
 
 Each site has other digits. Both networks together are about as large as eight batches of images, as with
 DCGAN on 64 images of 64 pixels. The links are so slow that all five methods can share two cores.
@@ -33,10 +33,11 @@ def _enter(label: str, rate: float, evaluate_at: list[int], settings: dict[str, 
     return Method(label, {"algorithm": algorithm, "evaluate_at": evaluate_at, **rates, **settings})
 
 
-# Rates, periods and codecs are the best of simulated trials with the seed 3; swaps only harmed MD-GAN. FL-GAN
-# is evaluated only after its own averages, since a pause would add one.
+# Rates, periods and codecs are the best of simulated trials with other seeds. Since the sites' digits differ,
+# gossip only harmed AC-GAN, and swaps MD-GAN. FL-GAN is evaluated only after its own averages, since a pause
+# would add one.
 METHODS = (
-    _enter("AC-GAN", 0.01, [20, 45, 75, 110, 160, 230], _EQUIPPED | {"topology": "ring"}),
+    _enter("AC-GAN", 0.01, [20, 45, 75, 110, 160, 230], {"codec": "auto", "acgan.sectors": True}),
     _enter("MD-GAN", 0.01, [20, 45, 75], _EQUIPPED | {"mdgan.period": 0}),
     _enter("FL-GAN", 0.02, [36, 96, 192, 360, 576], _EQUIPPED | {"flgan.period": 12, "codec": "eden:bits=1"}),
     _enter("MD-GAN as published", 0.01, [6, 12, 20], _PUBLISHED | {"mdgan.period": 0}),

@@ -207,7 +207,8 @@ class Output(ExitStack):
             if rounds_done >= config.rounds and config.algorithm not in ("gaussians", "moments"):
                 outlook += f"; --rounds {2 * rounds_done} trains on"
             say(f"resuming {config.folder} after round {rounds_done}, {outlook}")
-        self._progress = self.enter_context(Progress(self._title, config.rounds, done=rounds_done))
+        total = 0 if config.megabytes or config.virtual_seconds else config.rounds  # a budget ends it earlier
+        self._progress = self.enter_context(Progress(self._title, total, done=rounds_done))
         self._usage.start()
 
     def advance(self, rounds_done: int) -> None:
