@@ -235,7 +235,7 @@ class Remedies:
 
 MESSAGES = {
     Remedies.third_optimizer: "Pass attach lists of networks and of their optimizers",
-    Remedies.sync_batch_norm: 'keep BatchNorm, and pass batch_norm="exact"',
+    Remedies.sync_batch_norm: 'pass method="synchronous" and batch_norm="exact"',
     Remedies.late_parameters: "add them earlier",
     Remedies.sparse_gradients: "sparse=False",
     Remedies.local_decision: "decide by the run's step",
