@@ -108,7 +108,7 @@ def _train_rival(labs: Path, way: str) -> dict[str, nn.Module]:
     for step, _ in enumerate(zip(*loops, strict=True), 1):
         if step % _AVERAGE_STEPS == 0:
             _average_students(students)
-    models = [SiteModel(each, students[0], _SYMMETRY, SIDE) for each in colours]
+    models = [SiteModel(colour, students[0], _SYMMETRY, SIDE) for colour in colours]
     return dict(zip(TRAINED_CLASSES, models, strict=True))
 
 
@@ -123,9 +123,9 @@ def format_row(runs: Sequence[Outcome]) -> list[str]:
     """Returns the means over the seeds of one site and way."""
     first = runs[0]
     recalls = {name: fmean(run.recalls[name] for run in runs) for name in first.recalls}
-    own = [name for name in recalls if name in TRAINED_CLASSES[first.site]]
-    missing = [name for name in recalls if name not in own]
-    means = [f"{fmean(recalls[name] for name in names):.0f}" for names in (recalls, own, missing)]
+    trained = [name for name in recalls if name in TRAINED_CLASSES[first.site]]
+    missing = [name for name in recalls if name not in trained]
+    means = [f"{fmean(recalls[name] for name in names):.0f}" for names in (recalls, trained, missing)]
     by_seed = ", ".join(f"{fmean(run.recalls.values()):.0f}" for run in runs)
     return [first.site, first.way, *means, by_seed]
 

@@ -245,9 +245,9 @@ def add_up_in_evaluation(rank):
 
     class Ranks(TrainerCallback):
         def on_evaluate(self, args, state, control, metrics, **_):
-            found.append((metrics["eval_count"], metrics["eval_mean"], add_up(1), dist.get_rank()))
+            results.append((metrics["eval_count"], metrics["eval_mean"], add_up(1), dist.get_rank()))
 
-    found = []
+    results = []
     members = make_members("attach per_machine")
     args = arguments(max_steps=1, eval_strategy="steps", eval_steps=1)
     trainer = Trainer(
@@ -256,7 +256,7 @@ def add_up_in_evaluation(rank):
     dance.attach(trainer, members=members)
     trainer.train()
     trainer.evaluate()
-    return found
+    return results
 
 
 class Scored(Net):
@@ -265,8 +265,8 @@ class Scored(Net):
 
 
 def test_a_sum_within_an_evaluation_counts_each_example_once_and_callbacks_have_all_ranks():
-    found = direct(run_machines, add_up_in_evaluation, (1, 1), {})
-    assert found == [[(7, 5, 2, rank)] * 2 for rank in range(2)]
+    results = direct(run_machines, add_up_in_evaluation, (1, 1), {})
+    assert results == [[(7, 5, 2, rank)] * 2 for rank in range(2)]
 
 
 @pytest.mark.parametrize("script", [run_loop, run_trainer])

@@ -147,7 +147,7 @@ def test_curves_leave_out_gaps_and_join_their_neighbours(tmp_path: Path) -> None
     for round_, d_loss, fid in ((1, None, 9.0), (2, 1.5, math.nan), (3, 1.25, 7.0)):
         writer.metrics({"round": round_, "d_loss": d_loss, "score": None, "fid": fid, "raw_bytes": 0})
     panels = curves.list_panels(writer.lines())
-    drawn = {title: [(curve.x, curve.mean) for curve in each] for title, each in panels.items()}
+    drawn = {title: [(curve.x, curve.mean) for curve in panel] for title, panel in panels.items()}
     assert drawn == {"losses": [((2, 3), (1.5, 1.25))], "FID (lower is better)": [((1, 3), (9, 7))]}
 
 

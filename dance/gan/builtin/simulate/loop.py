@@ -212,7 +212,9 @@ class _Simulation:
         if state:
             self.network.load_state_dict(state["network"])
         objects = {rank: progress.objects for rank, progress in saved.items() if progress is not None}
-        residuals = {rank: own[RESIDUAL]["values"] for rank, own in objects.items() if RESIDUAL in own}
+        residuals = {
+            rank: states[RESIDUAL]["values"] for rank, states in objects.items() if RESIDUAL in states
+        }
         if isinstance(self.layout.sharing, ModelMean):
             self.layout.sharing.load_state_dict({"residuals": residuals})
         if is_exact:
