@@ -146,8 +146,6 @@ def try_ideas(rank, _):
     }
     with pytest.raises(ValueError, match="takes no mapping or policy"):
         train(rank, Coarsening(), method="synchronous")
-    with pytest.raises(ValueError, match="does not bound the error of the discriminator's gossip"):
-        train(rank, {"discriminator": Fixed("rice:bits=2")})
     return results
 
 
@@ -238,3 +236,16 @@ def send_unknown_codec(rank):
 @pytest.mark.processes
 def test_a_rank_that_lacks_the_codec_says_so():
     assert "define" in run_ranks(send_unknown_codec, 2)[1]
+
+
+def choose_diverging_gossip(rank):
+    with pytest.raises((ValueError, PeerError)) as raised:
+        train(rank, {"discriminator": Fixed("rice:bits=2")})
+    return str(raised.value)
+
+
+@pytest.mark.processes
+def test_a_policy_may_not_choose_a_gossip_that_diverges():
+    """The site that gossips first refuses the codec. The other may lose that peer before it asks itself."""
+    messages = run_ranks(choose_diverging_gossip, 2)
+    assert any("does not bound the error of the discriminator's gossip" in message for message in messages)
