@@ -1,4 +1,4 @@
-"""The generator at the G-Node gives many sites the results of separate passes."""
+"""The generator at the G-Node takes many sites in one pass, with the results of separate passes."""
 
 from __future__ import annotations
 
@@ -22,6 +22,7 @@ from dance.gan.attached.base.role import Progress
 from dance.gan.attached.base.rules import Options
 
 SITES = range(8)
+PASSES = []
 
 
 def serve(generator, extra_steps=0):
@@ -42,6 +43,7 @@ class Generator(nn.Module):
         self.habit = habit
 
     def forward(self, noise, labels):
+        PASSES.append(self.habit)
         hidden = noise + self.embedding(labels)
         match self.habit:
             case "mixes rows":
@@ -50,6 +52,9 @@ class Generator(nn.Module):
                 self.num_calls += 1
             case "changes a buffer":
                 self.total += 1
+            case "adds an attribute":
+                self.shift = getattr(self, "shift", 0) + noise.mean()
+                hidden = hidden + self.shift
             case "draws":
                 hidden = hidden * random.random()
             case "branches" if hidden.sum() > 0:
@@ -59,7 +64,8 @@ class Generator(nn.Module):
 
 @pytest.mark.parametrize("extra_steps", [0, 2])
 @pytest.mark.parametrize(
-    "habit", ["mixes rows", "counts", "changes a buffer", "draws", "branches", "bad label"]
+    "habit",
+    ["mixes rows", "counts", "changes a buffer", "adds an attribute", "draws", "branches", "bad label"],
 )
 def test_many_sites_get_the_results_of_separate_passes(habit, extra_steps):
     torch.manual_seed(0)
@@ -72,7 +78,9 @@ def test_many_sites_get_the_results_of_separate_passes(habit, extra_steps):
         inputs[site][1][0] = 10
     modes = Modes(generator).read()
     random.seed(0)
+    PASSES.clear()
     results = served.generate({site: Call(0, modes, None, (inputs[site], {})) for site in SITES}, 0, ())
+    assert (len(PASSES) == 1) == (habit == "mixes rows")
     assert set(filter(served.failures.pop, SITES)) == bad_sites
 
     weights = {site: site + 1.0 for site in SITES if site not in bad_sites}

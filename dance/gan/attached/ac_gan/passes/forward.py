@@ -1,7 +1,8 @@
 """The forward passes of the generator at the G-Node.
 
 With BatchNorm, compatible calls are concatenated, so that the statistics cover all sites. So are they if the
-script has declared its samples independent. Otherwise each call has a pass of its own.
+script has declared its samples independent. Otherwise each call has the result of a pass of its own, and
+many calls of one shape get it from `torch.vmap`.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from dance.distributed.devices.pcie import are_finite, read_scalars
 from dance.gan.attached.ac_gan.failures import Failures
 from dance.gan.attached.ac_gan.passes.graphs import GeneratorParts, Graph, OutputPlace, Outputs, has_graph
 from dance.gan.attached.ac_gan.passes.joining import Joining
+from dance.gan.attached.ac_gan.passes.mapping import MIN_MAPPED_CALLS, can_map, forbid_side_effects
 from dance.gan.attached.ac_gan.passes.versions import BufferBackup
 from dance.gan.attached.ac_gan.protocol import Call
 from dance.gan.attached.base.modes import CallModes, list_own_attributes
@@ -172,7 +174,7 @@ class ForwardPasses:
     ) -> list[dict[int, CallTree]]:
         """Returns the inputs by site, in groups that one pass may take."""
         site_inputs = {site: CallTree(call, *trees.split(call.inputs)) for site, call in calls.items()}
-        if not self.joining.concatenates:
+        if not self.joining.concatenates and not self._may_map(calls):
             return [{site: inputs} for site, inputs in site_inputs.items()]
         all_finite = _are_finite(site_inputs.values())
         keys: list[object] = []
@@ -196,17 +198,25 @@ class ForwardPasses:
         key: list[object] = [repr(inputs.structure), row_types, modes]  # as text, 1 differs from 1.0
         if not self._has_batch_norm:  # late feedback would need a second backward pass over all rows
             key.append(is_slow)
+        if not self.joining.concatenates:
+            key.append(len(inputs.tensors[0]))
         return key
+
+    def _may_map(self, calls: Mapping[int, Call]) -> bool:
+        is_autocast = any(call.modes.autocast_dtype is not None for call in calls.values())
+        is_worthwhile = self.joining.is_on and len(calls) >= MIN_MAPPED_CALLS
+        return is_worthwhile and not is_autocast and not self._recomputes and can_map(self._modules)
 
     def _run_group(self, group: Mapping[int, CallTree]) -> dict[int, CallTree]:
         """Runs compatible calls in one pass. If that fails, it leaves out those that also fail alone."""
         calls = {site: inputs.call for site, inputs in group.items()}
-        if len(calls) == 1 or not self.joining.is_on:
+        if len(calls) < (2 if self.joining.concatenates else MIN_MAPPED_CALLS) or not self.joining.is_on:
             return self._run_separately(calls)
         # A generator that cannot take joint calls must draw the random numbers of separate passes.
         random_state = None if self.joining.has_succeeded else get_random_state(self._device)
+        run_jointly = self._run_concatenated if self.joining.concatenates else self._run_mapped
         try:
-            outputs = self._record(list(group.values()), self._run_concatenated)
+            outputs = self._record(list(group.values()), run_jointly)
         except Exception as error:
             joint_error = error.with_traceback(None)  # whose frames hold activations
         else:
@@ -231,8 +241,8 @@ class ForwardPasses:
         joint_inputs = replace(group[0], tensors=[torch.cat(column) for column in columns])
         with self._enter_pass(joint_inputs.call.modes):
             output = self._call_generator(joint_inputs)
-            if not self._has_batch_norm and not _are_finite([output]):
-                raise FloatingPointError("one site's overflow would spoil the gradients of all")
+            if not self._has_batch_norm:
+                _refuse_overflow(output.tensors)
             chunks = []
             for index, tensor in enumerate(output.tensors):
                 if tensor.numel() != 1:
@@ -241,10 +251,23 @@ class ForwardPasses:
                     chunks.append(tuple(tensor * (size / sum(batch_sizes)) for size in batch_sizes))
                 else:
                     chunks.append((tensor,) * len(group))
-        return [
-            _check_size(CallTree(inputs.call, output.structure, [parts[index] for parts in chunks]))
-            for index, inputs in enumerate(group)
-        ]
+        return _distribute(group, output.structure, chunks)
+
+    def _run_mapped(self, group: list[CallTree]) -> list[CallTree]:
+        """Runs the calls under `torch.vmap`. It raises if the result could differ from separate passes."""
+        structures = []
+
+        def call_generator(*tensors: Tensor) -> list[Tensor]:
+            output = self._call_generator(replace(group[0], tensors=list(tensors)))
+            structures.append(output.structure)
+            return output.tensors
+
+        columns = zip(*(inputs.tensors for inputs in group), strict=True)
+        with self._enter_pass(group[0].call.modes) as buffers, forbid_side_effects(self._modules):
+            outputs = torch.vmap(call_generator, randomness="different")(*map(torch.stack, columns))
+            buffers.check_unchanged()
+            _refuse_overflow(outputs)
+        return _distribute(group, structures[0], [tensor.unbind() for tensor in outputs])
 
     def _is_sum(self, group: list[CallTree], index: int, scalar: Tensor) -> bool:
         """Returns whether a scalar output is nearer to the sum of separate passes than to their mean."""
@@ -331,6 +354,19 @@ def _sample_values(outputs: list[CallTree]) -> list[Tensor]:
     """Returns a copy of the middle row of each differentiable tensor of the first call."""
     tensors = [tensor.detach() for tensor in outputs[0].tensors if tensor.requires_grad and tensor.numel()]
     return [tensor[tuple(size // 2 for size in tensor.shape[:-1])].clone() for tensor in tensors]
+
+
+def _distribute(group: list[CallTree], structure: object, chunks: list[tuple[Tensor, ...]]) -> list[CallTree]:
+    """Returns the output of each call, given each tensor of a joint output in one chunk for each call."""
+    return [
+        _check_size(CallTree(inputs.call, structure, [parts[index] for parts in chunks]))
+        for index, inputs in enumerate(group)
+    ]
+
+
+def _refuse_overflow(joint_outputs: list[Tensor]) -> None:
+    if not are_finite(tensor for tensor in joint_outputs if tensor.is_floating_point()):
+        raise FloatingPointError("one site's overflow would spoil the gradients of all")
 
 
 def _check_size(output: CallTree) -> CallTree:

@@ -194,6 +194,10 @@ class BufferBackup:
             for name, buffer in module.named_buffers(recurse=False)
         ]
 
+    def check_unchanged(self) -> None:
+        if not all(torch.equal(buffer, values) for _, _, buffer, values in self._copies):
+            raise RuntimeError("the forward pass changes a buffer")
+
     def restore(self) -> None:
         for module, name, buffer, values in self._copies:
             setattr(module, name, buffer)
