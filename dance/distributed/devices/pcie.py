@@ -113,7 +113,8 @@ def read_scalars(scalars: Iterable[torch.Tensor]) -> list[float]:
 
 def are_finite(tensors: Iterable[torch.Tensor]) -> bool:
     """Returns whether the float32 sum of each tensor is finite, waiting once for each GPU."""
-    tensors = [tensor.detach() for tensor in tensors]
+    tensors = [torch.view_as_real(x.resolve_conj()) if x.is_complex() else x for x in tensors]
+    tensors = [x.detach() for x in tensors if x.is_floating_point()]
     if tensors and all(x.is_cuda and x.dtype == torch.float32 and x.layout is torch.strided for x in tensors):
         sums = list(torch._foreach_norm(tensors, 1))  # one kernel for all
     else:

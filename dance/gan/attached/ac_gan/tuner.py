@@ -35,7 +35,7 @@ class Tuner:
         self._is_automatic = setup.options.pipeline == "auto"
         self._gossip_codec = setup.options.codecs.fixed_codecs.get("discriminator", GOSSIP_CODEC)
         self._discriminators = setup.discriminators
-        self._num_neighbours = 0
+        self._ring_size = 1
         self._first_lag = setup.options.first_lag
         self._least_every = setup.options.method.every
         self._averages = False
@@ -73,8 +73,7 @@ class Tuner:
 
     def follow_sites(self, training_sites: Collection[int], ring_size: int) -> None:
         self._sites = training_sites or self._sites
-        graph = self._options.graphs.make(range(max(ring_size, 1)), "ring")
-        self._num_neighbours = max(len(graph.neighbors(position)) for position in range(graph.num_nodes))
+        self._ring_size = max(ring_size, 1)
 
     def follow_noise(self, sectors: Sectors) -> None:
         """Adopts the method's way of sharing, which depends on whether the sites draw from sectors."""
@@ -117,8 +116,15 @@ class Tuner:
             groups[self._find_controller(site)].append(site)
         for controller, sites in groups.items():
             if all(len(self._steps[site]) > WINDOW_STEPS for site in sites):
-                windows = {site: self._take_window(site, reports[site]) for site in sites}
+                gossip_nbytes = self._count_gossip_nbytes()
+                windows = {site: self._take_window(site, reports[site], gossip_nbytes) for site in sites}
                 controller.update(windows, self._find_limits(sites[0]))
+
+    def _count_gossip_nbytes(self) -> float:
+        graph = self._options.graphs.make(range(self._ring_size), "ring")
+        num_neighbours = max(len(graph.neighbors(position)) for position in range(graph.num_nodes))
+        numel = sum(weight.numel() for weight in self._discriminators.list_unfrozen_parameters())
+        return num_neighbours * numel * count_bits(self._gossip_codec) / 8
 
     def _find_limits(self, site: int) -> Limits:
         intervals = _GOSSIP_INTERVALS if self._is_automatic and self._options.every is None else (1,)
@@ -129,11 +135,10 @@ class Tuner:
             queue_s=self._estimate_round_s() / 2 if self._options.extra_steps and self.is_slow(site) else 0.0,
         )
 
-    def _take_window(self, site: int, report: StepReport) -> Window:
+    def _take_window(self, site: int, report: StepReport, gossip_nbytes: float) -> Window:
         first, *steps = self._steps[site]
         self._steps[site] = steps[-1:]
         tally = self._links.tallies[site]
-        numel = sum(weight.numel() for weight in self._discriminators.list_unfrozen_parameters())
         window = Window(
             site_s=[step.site_s for step in steps],
             g_node_s=[step.g_node_s for step in steps],
@@ -141,7 +146,7 @@ class Tuner:
                 new.site_s + new.total_wait_s - old.total_wait_s for old, new in pairwise([first, *steps])
             ],
             round_trip_s=0.0 if site == MAIN_RANK else self._estimate_round_trip_s(site, report),
-            gossip_nbytes=self._num_neighbours * numel * count_bits(self._gossip_codec) / 8,
+            gossip_nbytes=gossip_nbytes,
             down=self._links.rates.describe(site, tally.sent.divide(len(steps)), is_incoming=False),
             up=self._links.rates.describe(site, tally.received.divide(len(steps)), is_incoming=True),
         )

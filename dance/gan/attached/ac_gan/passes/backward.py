@@ -194,7 +194,7 @@ class BackwardPasses:
         if inverse_scale != 1.0:
             for grad in grads:
                 grad.mul_(inverse_scale)
-        if _are_finite(grads):
+        if are_finite(grads):
             return True
         for parameter in self._parameters:
             parameter.grad = None
@@ -230,13 +230,9 @@ def _backpropagate(seeds: list[_Seed], hooks: DeferredHooks, *, may_continue: bo
 
 
 def _select_finite(feedbacks: list[Feedback]) -> list[Feedback]:
-    if _are_finite([grad for feedback in feedbacks for grad in feedback.list_grads()]):
+    if are_finite([grad for feedback in feedbacks for grad in feedback.list_grads()]):
         return feedbacks
-    return [feedback for feedback in feedbacks if _are_finite(feedback.list_grads())]
-
-
-def _are_finite(tensors: list[Tensor]) -> bool:
-    return are_finite(tensor for tensor in tensors if tensor.is_floating_point())
+    return [feedback for feedback in feedbacks if are_finite(feedback.list_grads())]
 
 
 class DeferredHooks:

@@ -365,7 +365,7 @@ def _distribute(group: list[CallTree], structure: object, chunks: list[tuple[Ten
 
 
 def _refuse_overflow(joint_outputs: list[Tensor]) -> None:
-    if not are_finite(tensor for tensor in joint_outputs if tensor.is_floating_point()):
+    if not are_finite(joint_outputs):
         raise FloatingPointError("one site's overflow would spoil the gradients of all")
 
 
@@ -383,7 +383,7 @@ def _is_batch(inputs: list[Tensor]) -> bool:
 
 
 def _are_finite(call_trees: Iterable[CallTree]) -> bool:
-    return are_finite(tensor for tree in call_trees for tensor in tree.tensors if tensor.is_floating_point())
+    return are_finite(tensor for tree in call_trees for tensor in tree.tensors)
 
 
 @contextmanager

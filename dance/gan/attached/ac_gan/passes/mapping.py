@@ -26,9 +26,12 @@ def can_map(modules: Sequence[nn.Module]) -> bool:
     """Returns whether no layer is compiled or hooked, and `forbid_side_effects` sees all of their state."""
     has_hooks = any(module._forward_hooks or module._forward_pre_hooks for module in modules[1:])
     is_compiled = any(module._compiled_call_impl is not None for module in modules)
-    attributes = (value for module in modules for _, value in list_own_attributes(module))
-    items = (item for value in attributes for item in _list_items(value))
+    items = (item for value in _list_attributes(modules) for item in _list_items(value))
     return not has_hooks and not is_compiled and all(map(_is_immutable, items))
+
+
+def _list_attributes(modules: Sequence[nn.Module]) -> list[object]:
+    return [value for module in modules for _, value in list_own_attributes(module)]
 
 
 def _list_items(value: object) -> list[object]:
@@ -53,7 +56,8 @@ def forbid_side_effects(modules: Sequence[nn.Module]) -> Iterator[None]:
 
     After any error the attributes are as before.
     """
-    values = [value for module in modules for value in (vars(module), *vars(module).values())]
+    values: list[object] = [table for module in modules for table in (vars(module), module._buffers)]
+    values += _list_attributes(modules)
     dicts = [(value, value.copy()) for value in values if type(value) is dict]
     lists = [(value, value.copy()) for value in values if type(value) is list]
     state = _describe_state(values)
