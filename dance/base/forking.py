@@ -14,14 +14,19 @@ import gc
 import json
 import os
 import signal
+import socket
 import subprocess
 import sys
+import traceback
 import warnings
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
 
+from dance.base import launch
 from dance.base.launch import Process, make_child_command, run_child, supervise
+from dance.base.rendezvous import serve_store
 
 
 class _Fork:
@@ -93,6 +98,63 @@ def run_forks(report: Path, restarts: int, module: str, arguments: Sequence[str]
     exit_codes, _ = supervise(start, count, lambda: None, restarts)
     if report.parent.exists():  # unless the launcher has gone
         report.write_text(json.dumps(list(exit_codes.values())))
+
+
+def fork(work: Callable[[], int]) -> Process:
+    """Returns a child that ends with this process, or with the exit code that ``work`` returns.
+
+    The child has only the calling thread, so no other one may hold a lock that it needs.
+    """
+    parent_pid = os.getpid()
+    _flush_streams()
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+        pid = os.fork()
+    if pid:
+        return _Fork(pid)
+    code = 1
+    try:
+        os.setsid()
+        launch.set_signal_handlers(dict.fromkeys(launch.STOP_SIGNALS, signal.SIG_DFL))
+        launch.exit_with_parent(parent_pid)
+        code = work()
+    except Exception:
+        traceback.print_exc()
+    finally:
+        _flush_streams()
+        os._exit(code)  # The blocks that the caller has entered are its own to leave.
+
+
+def _flush_streams() -> None:
+    for stream in (sys.stdout, sys.stderr):
+        with suppress(OSError):
+            stream.flush()
+
+
+def launch_here(
+    work: Callable[[], int],
+    *,
+    num_processes: int,
+    threads: int = 1,
+    files: Sequence[int] = (),
+    environment: Mapping[str, str] | None = None,
+    poll: Callable[[], None] = lambda: None,
+    restarts: int = 0,
+) -> bool:
+    """Like `launch`, but each rank is a `fork` of this process, and so has its imports and all its files."""
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        store = serve_store(server)
+    variables = launch.make_torchrun_env(store.port, num_processes, num_processes, threads)
+
+    def start(rank: int) -> Process:
+        def run_rank() -> int:
+            os.environ.update(variables | _make_rank_env(rank), **environment or {})
+            return work()
+
+        return fork(run_rank)
+
+    oom_kills_at_start = launch.read_oom_kills()
+    exit_codes, received_signals = supervise(start, num_processes, poll, restarts)
+    return launch.check_exit_codes(exit_codes, received_signals, oom_kills_at_start, launch.MEMORY_ADVICE)
 
 
 if __name__ == "__main__":

@@ -34,7 +34,7 @@ _REPORT_S = 5.0  # time for the other processes to report, after the first has f
 _END_S = 10.0  # time between SIGTERM and SIGKILL
 _PARENT_POLL_S = 0.25
 _POLL_S = 0.05
-_MEMORY_ADVICE = "; use fewer --d-nodes, a smaller network or --simulate"
+MEMORY_ADVICE = "; use fewer --d-nodes, a smaller network or --simulate"
 # torch's store does a reverse DNS lookup for each client, and serves no other meanwhile. Without a DNS server
 # it would stall for 10 s; glibc reads its timeouts from this variable.
 SHORT_DNS_TIMEOUT_ENV = {"RES_OPTIONS": os.environ.get("RES_OPTIONS", "timeout:1 attempts:2")}
@@ -81,7 +81,7 @@ def launch(
     environment: Mapping[str, str] | None = None,
     poll: Callable[[], None] = lambda: None,
     restarts: int = 0,
-    memory_advice: str = _MEMORY_ADVICE,
+    memory_advice: str = MEMORY_ADVICE,
 ) -> bool:
     """Runs `python -m module arguments` in local processes; returns whether Ctrl-C or a signal ended them.
 
@@ -108,7 +108,7 @@ def launch(
 
     oom_kills_at_start = read_oom_kills()
     exit_codes, received_signals = supervise(start, num_processes, poll, restarts)
-    return _check_exit_codes(exit_codes, received_signals, oom_kills_at_start, memory_advice)
+    return check_exit_codes(exit_codes, received_signals, oom_kills_at_start, memory_advice)
 
 
 def launch_forks(
@@ -121,7 +121,7 @@ def launch_forks(
     environment: Mapping[str, str] | None = None,
     poll: Callable[[], None] = lambda: None,
     restarts: int = 0,
-    memory_advice: str = _MEMORY_ADVICE,
+    memory_advice: str = MEMORY_ADVICE,
 ) -> bool:
     """Like `launch`, for processes without a GPU, which share one start: see `dance.base.forking`."""
     with socket.create_server(("127.0.0.1", 0)) as server:
@@ -140,10 +140,10 @@ def launch_forks(
         )
         if report.exists():
             exit_codes = dict(enumerate(json.loads(report.read_text())))
-    return _check_exit_codes(exit_codes, received_signals, oom_kills_at_start, memory_advice)
+    return check_exit_codes(exit_codes, received_signals, oom_kills_at_start, memory_advice)
 
 
-def _check_exit_codes(
+def check_exit_codes(
     exit_codes: Mapping[int, int],
     received_signals: Sequence[int],
     oom_kills_at_start: list[str],

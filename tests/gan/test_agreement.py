@@ -50,7 +50,7 @@ def _meet_with_another_version(rank: int) -> str:
             patched.setattr(dance, "__version__", "9.9")
         with Stop() as stop, Meeting(stop, HANGS_S) as meeting:
             with pytest.raises(VersionError) as error:
-                meeting.agree(Plan("run", False, {}) if rank == 0 else None)
+                meeting.agree(Plan("run", False, {}))
             torch.distributed.barrier()
     return str(error.value)
 

@@ -47,10 +47,9 @@ def test_no_file_of_another_site_is_unpickled() -> None:
     pickles = r"pickle\.(loads?|Unpickler)\b|from \w*pickle import|(joblib|dill|marshal)\.load|read_pickle"
     assert files_with(pickles) == {
         "data/sets/pickled.py",
-        "gan/builtin/launch/sharing.py",
-        "gan/fitting/rank.py",
+        "gan/common/ranks.py",
     }
-    assert files_calling(r"torch\.load", without="weights_only=True") == {"gan/builtin/launch/sharing.py"}
+    assert files_calling(r"torch\.load", without="weights_only=True") == {"gan/builtin/launch/processes.py"}
     assert files_calling(r"\.from_pretrained", without="use_safetensors=True") == set()
     assert (
         files_calling(

@@ -100,7 +100,7 @@ class Meeting:
     def __enter__(self) -> Meeting:
         return self
 
-    def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
+    def __exit__(self, _: object, error: BaseException | None, __: object) -> bool:
         self._is_closed.set()
         try:
             if self._launch_id:
@@ -108,6 +108,9 @@ class Meeting:
         finally:
             if self.members is not None:
                 self.members.close(finished=error is None, resumable=True)
+        if isinstance(error, RunEndedError):  # It is no error, since a launcher would start this node again.
+            say(f"the run has ended without node {self.node}")
+        return isinstance(error, RunEndedError)
 
     def _leave(self, error: BaseException | None) -> None:
         if isinstance(error, (KeyboardInterrupt, PeerError)) and (failure := self._read_failure()):
@@ -128,10 +131,10 @@ class Meeting:
             while not self.read("done") and self.measure_silence_s(HUB) < SILENT_S and not is_orphaned():
                 time.sleep(_LAST_POLL_S)
 
-    def agree(self, proposal: Plan | None) -> Plan:
+    def agree(self, proposal: Plan) -> Plan:
         """Returns the open plan, or else the hub's ``proposal``. Raises RunEndedError if it is too late."""
         self._notices.post(f"version/{self.node}", dance.__version__.encode())
-        if proposal is not None:
+        if self.node == HUB:
             # At a restarted store, the nodes of a run in progress post its plan before their versions.
             self._collect(lambda node: self._notices.read(f"version/{node}"), "version", keeps=False)
             if self._read_open_plan() is None:

@@ -1,7 +1,7 @@
 """`run` resolves the settings, reads the data, and starts the nodes.
 
 Under torchrun this process is one node. In a simulation, or with a single node, it holds all of them.
-Otherwise it launches a local process per node, each of which comes back here as under torchrun.
+Otherwise it launches a local process per node, which gets the final settings and the images.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import os
 import pkgutil
 from collections.abc import Collection, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any
 
 from dance.bandwidth.link import describe_traces
@@ -21,7 +22,7 @@ from dance.base.outbox import take_sent
 from dance.base.threads import use_torch_threads
 from dance.base.transcript import SILENT
 from dance.data import ImageData
-from dance.errors import RunEndedError, needed_by
+from dance.errors import needed_by
 from dance.gan.attached.diagnostics.report import is_diagnostic
 from dance.gan.builtin.config import HUB, RunConfig, under_torchrun
 from dance.gan.builtin.config.validation import check_names, validate
@@ -37,10 +38,9 @@ from dance.gan.builtin.data.node_data import (
 )
 from dance.gan.builtin.launch.agreement import check_data, follow_plan, list_shared_settings
 from dance.gan.builtin.launch.privacy import check_before_reading, check_limits, redact, rename_private_data
-from dance.gan.builtin.launch.processes import train_in_processes
+from dance.gan.builtin.launch.processes import map_data_file, train_in_processes, write_data_file
 from dance.gan.builtin.launch.resolving import Images, Resolution, resolve
 from dance.gan.builtin.launch.resuming import find_run_id, migrate_checkpoints
-from dance.gan.builtin.launch.sharing import write_data_file, write_settings_file
 from dance.gan.builtin.launch.stored_data import recall_labels, record_data
 from dance.gan.builtin.meeting import Meeting, Plan
 from dance.gan.builtin.models import Models
@@ -130,9 +130,10 @@ def train(
     models: Models | None = None,
     on_evaluation: OnEvaluation | None = None,
     named: Collection[str] = (),
+    is_preloaded: bool = False,
 ) -> Result:
-    """Like `run`, but without exporting the generator, which takes seconds."""
-    return _train(_Call(config, data, models or Models(), on_evaluation, named))
+    """Like `run`, but without exporting the generator. ``is_preloaded`` is as for `launch_ranks`."""
+    return _train(_Call(config, data, models or Models(), on_evaluation, named, is_preloaded=is_preloaded))
 
 
 @dataclasses.dataclass(frozen=True)
@@ -146,6 +147,7 @@ class _Call:
     named: Collection[str]
     choose: bool = False
     announces: bool = False
+    is_preloaded: bool = False
 
 
 @plain_torch()
@@ -183,13 +185,28 @@ def _train_locally(call: _Call) -> Result:
         run_id = find_run_id(config)
         if data is None or config.resume is not None:  # The saved settings decide how to read the images.
             data = run_data(config, user_data, history=recall_labels(config, run_id))
-        config = _fit_config_to_data(config, data)
+        config, data = _prepare(config, data)
         if config.simulate or config.num_nodes == 1:
             return _train_nodes(config, data, run_id, stack.enter_context(Stop()), call.on_evaluation)
-        files = [stack.enter_context(write_settings_file(config, call.models))]
-        files.append(stack.enter_context(write_data_file(data)))
+        file = stack.enter_context(write_data_file(data))
         del data, user_data  # Free their memory: the processes map the file.
-        return train_in_processes(config, files, lock_id, call.on_evaluation)
+        work = partial(_train_launched_node, config, call.models, run_id)
+        return train_in_processes(
+            config, work, file, lock_id, call.on_evaluation, is_preloaded=call.is_preloaded
+        )
+
+
+@plain_torch()
+def _train_launched_node(config: RunConfig, models: Models, run_id: str, data_descriptor: int) -> None:
+    """The launcher has checked everything. The lock lasts while any of its processes does."""
+    is_interrupted = False
+    with Stop(multiprocess=True) as stop, Meeting(stop, config.timeout) as meeting:
+        meeting.agree(Plan(run_id, config.resume is not None, {}))
+        with lock_folder(config.folder, os.environ[RUN]), _register_models(config, models) as config:
+            data = map_data_file(data_descriptor)
+            is_interrupted = _train_nodes(config, data, run_id, stop, None, meeting).interrupted
+    if is_interrupted:
+        raise KeyboardInterrupt
 
 
 def _train_rank(call: _Call) -> Result:
@@ -201,18 +218,15 @@ def _train_rank(call: _Call) -> Result:
     config = resolution.config
     validate(config, world_size=False)
     proposal = Plan(find_run_id(config), config.resume is not None, list_shared_settings(config))
-    try:
-        with Stop(multiprocess=True) as stop, Meeting(stop, config.timeout) as meeting:
-            plan = meeting.agree(proposal if is_hub else None)
-            if not is_hub:
-                config = settings if plan.resumes else dataclasses.replace(config, resume=settings.resume)
-            config = follow_plan(config, call.named, plan, meeting.node)
-            if call.announces and not plan.resumes:
-                _announce(resolution)
-            return _follow_plan(call, config, plan, stop, meeting)
-    except RunEndedError:  # The run is complete, and a launcher must not start this node again.
-        say(f"the run has ended without node {os.environ['RANK']}")
-        return Result(folder=config.folder, rounds=config.rounds, interrupted=False)
+    with Stop(multiprocess=True) as stop, Meeting(stop, config.timeout) as meeting:
+        plan = meeting.agree(proposal)
+        if not is_hub:
+            config = settings if plan.resumes else dataclasses.replace(config, resume=settings.resume)
+        config = follow_plan(config, call.named, plan, meeting.node)
+        if call.announces and not plan.resumes:
+            _announce(resolution)
+        return _follow_plan(call, config, plan, stop, meeting)
+    return Result(folder=config.folder, rounds=config.rounds, interrupted=False)  # It has ended already.
 
 
 def _follow_plan(call: _Call, config: RunConfig, plan: Plan, stop: Stop, meeting: Meeting) -> Result:
@@ -220,12 +234,11 @@ def _follow_plan(call: _Call, config: RunConfig, plan: Plan, stop: Stop, meeting
     history = recall_labels(config, plan.run_id, meeting.gather)
     config, user_data = _adopt_user_data(config, call.data, history)
     check_before_reading(config, meeting.node, user_data)
-    lock = lock_folder(config.folder, os.environ.get(RUN, plan.launch_id), say)
-    with _register_models(config, call.models) as config, lock:
+    with _register_models(config, call.models) as config, lock_folder(config.folder, plan.launch_id, say):
         data = run_data(config, user_data, meeting.gather, history=history)
         if data.real is not None and config.partition != FOLDERS:
             check_data(data.real, meeting.gather, private=is_private(config))
-        config = _fit_config_to_data(config, data)
+        config, data = _prepare(config, data)
         return _train_nodes(config, data, plan.run_id, stop, call.on_evaluation, meeting)
 
 
@@ -238,7 +251,6 @@ def _train_nodes(
     meeting: Meeting | None = None,
 ) -> Result:
     """Trains the nodes of this process."""
-    data = redact(config, data)
     session = Session(config=config, data=data, run_id=run_id, stop=stop, usage=Usage(), meeting=meeting)
     _describe_session(session)
     take_sent()  # The messages so far are not this run's.
@@ -263,8 +275,6 @@ def _train_nodes(
 
 def _describe_session(session: Session) -> None:
     config = session.config
-    for line in session.data.lines:
-        say(line)
     if node_device(config).type != "cpu":
         subject = "all nodes train" if session.meeting is None else f"node {session.node} trains"
         say(f"{subject} on {node_device(config)}")
@@ -293,11 +303,11 @@ def _hide_engine_lines() -> Iterator[None]:
         _LOG.removeFilter(is_shown)
 
 
-def _fit_config_to_data(config: RunConfig, data: RunData) -> RunConfig:
-    """Returns the config with its data's classes. Raises ValueError if data and networks do not fit."""
+def _prepare(config: RunConfig, data: RunData) -> tuple[RunConfig, RunData]:
+    """Describes the data, and returns both as the nodes take them. Raises ValueError if they do not fit."""
     config = adopt_num_classes(config, data)
     warnings = check_models(config, tuple(data.parts[0].shape[1:]))
-    if RUN not in os.environ and os.environ.get("LOCAL_RANK", "0") == "0":  # once per machine
+    if os.environ.get("LOCAL_RANK", "0") == "0":  # once per machine
         for warning in warnings:
             _LOG.warning("warning: %s", warning)
     check_limits(config, data)
@@ -310,7 +320,10 @@ def _fit_config_to_data(config: RunConfig, data: RunData) -> RunConfig:
             )
         if not (config.has_hub and os.environ.get("RANK") == str(HUB)):
             resnet18()  # Only discriminators need it. It raises if its weights are unavailable.
-    return config
+    data = redact(config, data)
+    for line in data.lines:
+        say(line)
+    return config, data
 
 
 def _adopt_user_data(

@@ -7,6 +7,6 @@ pictures, page            grids of images, and charts; the template of reports
 trained                   a trained generator, and its export
 devices, torch_defaults   the flag --device; torch's global settings and seeds for a block of code
 settings                  flags, their refusals, and the names of a run's subfolders
-ranks                     how the processes of one machine begin and end
+ranks                     the launch of the processes of one machine, and their work
 rows                      joins the results of a loop with large temporary tensors
 """

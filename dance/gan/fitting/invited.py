@@ -6,19 +6,21 @@ import uuid
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from dance.base.files import lock_folder, make_folder
 from dance.base.launch import EXIT_INTERRUPTED
 from dance.base.transcript import say
 from dance.errors import DanceError
-from dance.gan.common.ranks import MAX_RESTARTS
+from dance.gan.common.ranks import MAX_RESTARTS, write_work
 from dance.gan.common.settings import check_accepted
 from dance.gan.fitting.config import HUB_SETTINGS, FitConfig
 from dance.gan.fitting.consents import Consents
 from dance.gan.fitting.folders import read_folders
-from dance.gan.fitting.preparing import RANK_MODULE, Work, find_earlier_run, prepare_machine
+from dance.gan.fitting.preparing import Work, find_earlier_run, prepare_machine
 from dance.gan.fitting.preview import view_site, write_page
+from dance.gan.fitting.rank import run_rank
 from dance.gan.fitting.sent import locate_record
 from dance.gan.styled.runs import RunInfo
 from dance.sites import invitation, running
@@ -101,7 +103,7 @@ class _FitJob(Job):
             self._networks,
             self._config.share_generator,
         )
-        return ["-m", RANK_MODULE, work.write(folder)]
+        return write_work(partial(run_rank, work), folder)
 
     def _write_page(self, config: FitConfig) -> Path:
         return write_page(config, [view_site(config, folder) for folder in self._folders])

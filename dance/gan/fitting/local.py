@@ -3,27 +3,22 @@
 from __future__ import annotations
 
 import os
-import tempfile
 import uuid
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from dance.base.files import lock_folder
 from dance.base.transcript import say
 from dance.data.common.reading import read_memory_limit
-from dance.gan.common.ranks import MAX_RESTARTS, choose_launcher
+from dance.gan.common.ranks import launch_ranks
 from dance.gan.common.settings import PRIVATE
 from dance.gan.fitting.config import FitConfig
 from dance.gan.fitting.folders import SiteFolder, name_sites, read_folders
-from dance.gan.fitting.preparing import (
-    RANK_MODULE,
-    Work,
-    find_earlier_run,
-    prepare_machine,
-    resume_site,
-)
+from dance.gan.fitting.preparing import Work, find_earlier_run, prepare_machine, resume_site
 from dance.gan.fitting.preview import view_site, write_page
+from dance.gan.fitting.rank import preload, run_rank
 from dance.gan.styled.legend import join_classes
 from dance.gan.styled.runs import RunInfo
 
@@ -54,15 +49,15 @@ def run_locally(config: FitConfig, open_log: Callable[[], None]) -> bool:
     networks = prepare_machine(config)
     indexes = {folder.name: folder.index for folder in folders}
     work = Work(config, run_names, indexes, config.evaluate, config.masks, networks)
-    with lock_folder(Path(config.out), uuid.uuid4().hex), tempfile.TemporaryDirectory() as work_folder:
+    with lock_folder(Path(config.out), uuid.uuid4().hex):
         open_log()
         page = write_page(config, [view_site(config, folder) for folder in shown_folders])
         say(f"how the folders were read, and what leaves each site: {page}")
-        return choose_launcher(config.device)(
-            RANK_MODULE,
-            [work.write(Path(work_folder))],
+        return launch_ranks(
+            partial(run_rank, work),
+            partial(preload, evaluates=config.evaluate),
             num_processes=len(names) + 1,
-            restarts=MAX_RESTARTS,
+            device=config.device,
             memory_advice="; use a smaller --batch-size or --image-size, or fewer sites on this machine",
         )
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import pickle
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -24,8 +23,6 @@ from dance.gan.scores.features import check_judge, load_dinov2
 from dance.gan.styled.legend import adopt_numbers
 from dance.gan.styled.runs import WEIGHTS, RunInfo, check_num_classes, read_info
 
-RANK_MODULE = "dance.gan.fitting.rank"
-
 
 @dataclass(frozen=True)
 class Work:
@@ -41,12 +38,6 @@ class Work:
     def __post_init__(self) -> None:
         for name, index in self.indexes.items():
             check_num_classes(name, len(index.class_names))
-
-    def write(self, private_folder: Path) -> str:
-        """Returns the file from which this machine's ranks read it."""
-        path = private_folder / "work.pickle"
-        path.write_bytes(pickle.dumps(self))
-        return str(path)
 
 
 def prepare_machine(config: FitConfig) -> dict[str, str]:

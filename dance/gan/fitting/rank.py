@@ -3,16 +3,11 @@
 from __future__ import annotations
 
 import os
-import pickle
 import secrets
-import sys
-from contextlib import suppress
-from importlib import import_module
 from pathlib import Path
 
 import torch
 
-from dance.base.launch import interrupt_on_stop_signals
 from dance.base.threads import count_usable_cores, limit_torch_threads, use_torch_threads
 from dance.base.transcript import say
 from dance.data.common.class_names import sort_classes
@@ -21,7 +16,7 @@ from dance.data.sites.layout import Layout, copy_layout
 from dance.distributed.members import Members
 from dance.gan.common.devices import choose_device
 from dance.gan.common.pretrained import resnet18
-from dance.gan.common.ranks import find_exit_code, preload_engine
+from dance.gan.common.ranks import import_modules
 from dance.gan.fitting.annotating import Annotator
 from dance.gan.fitting.logs import route_messages
 from dance.gan.fitting.meeting import describe_run, join_run
@@ -34,19 +29,11 @@ from dance.gan.styled.runs import RunInfo, SiteInfo
 from dance.gan.styled.site_records import keep_training_side
 
 
-def preload(path: str) -> None:
+def preload(*, evaluates: bool) -> None:
     """Does once for all ranks of a machine what each would do at its start."""
-    preload_engine()
+    import_modules(["transformers.models.dinov2.modeling_dinov2"] if evaluates else [])
     with use_torch_threads(1):
         resnet18()
-    if _read_work(path).config.evaluate:
-        with suppress(Exception):  # the first evaluation names the cause
-            import_module("transformers.models.dinov2.modeling_dinov2")
-
-
-def _read_work(path: str) -> Work:
-    work: Work = pickle.loads(Path(path).read_bytes())
-    return work
 
 
 def run_rank(work: Work) -> None:
@@ -114,12 +101,3 @@ def _open_site(work: Work, info: RunInfo, name: str, device: torch.device, recor
     classes = f" of {', '.join(sort_classes(index.class_names))}" if index.class_names else ""
     say(f"{name}: {len(split.train):,} training images{classes}; {split.description}")
     return Site(work, info, name, index, split, device, record)
-
-
-def _train_rank() -> None:
-    with interrupt_on_stop_signals():
-        run_rank(_read_work(sys.argv[1]))
-
-
-if __name__ == "__main__":
-    sys.exit(find_exit_code(_train_rank))

@@ -16,7 +16,7 @@ from torch.utils.data import ConcatDataset, DataLoader, Dataset, IterableDataset
 
 from dance import data
 from dance.gan.builtin.data.node_data import RunData
-from dance.gan.builtin.launch.sharing import read_data_file, write_data_file
+from dance.gan.builtin.launch.processes import map_data_file, write_data_file
 
 COLOUR = np.random.default_rng(0).integers(0, 256, (8, 12, 10, 3), dtype=np.uint8)
 IMAGES = torch.from_numpy(COLOUR).permute(0, 3, 1, 2)
@@ -199,7 +199,7 @@ def test_its_way_to_other_processes() -> None:
     assert torch.equal(pair.images[:1], pair.test_images)
     for one in (mine, pair, data.load("gaussians")):
         with write_data_file(RunData(parts=[], real=one, num_classes=one.num_classes)) as file:
-            back = read_data_file(f"/dev/fd/{file.fileno()}")
+            back = map_data_file(file.fileno()).real
         assert isinstance(back, data.ImageData)
         assert (back.test_images is back.images) == (one.test_images is one.images)
         for field in fields(one):

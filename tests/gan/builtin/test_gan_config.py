@@ -87,7 +87,7 @@ def test_a_run_that_cannot_be_is_refused_before_any_process_starts(
     changes: dict[str, Any], words: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        "dance.gan.builtin.launch.processes.choose_launcher",
+        "dance.gan.builtin.launch.processes.launch_ranks",
         lambda *_, **__: pytest.fail("a process was started"),
     )
     with pytest.raises((ValueError, DanceError)) as caught:

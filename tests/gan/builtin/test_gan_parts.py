@@ -19,9 +19,9 @@ from dance.data import load
 from dance.distributed.groups.settings_check import GroupGather
 from dance.errors import DanceError
 from dance.gan import RunConfig, run
-from dance.gan.builtin.data.node_data import Folders, divide_into_parts, run_data
-from dance.gan.builtin.launch.sharing import read_data_file, write_data_file
+from dance.gan.builtin.data.node_data import divide_into_parts, run_data
 from dance.gan.builtin.models import Models, NetShape
+from dance.gan.builtin.run import train
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -135,23 +135,16 @@ def _seen(rank: int, root: str) -> Any:
     ], found.real is None
 
 
-def test_what_the_launcher_has_read_reaches_its_processes(tmp_path: Path) -> None:
-    fill(tmp_path / "node-1", 5, seed=1)
+@pytest.mark.parametrize("partition", ["folders", "iid"])
+def test_local_processes_keep_the_path_of_the_images_for_a_resume(partition: str, tmp_path: Path) -> None:
+    fill(tmp_path / "node-1", 9, seed=1)
     fill(tmp_path / "node-2", 6, seed=2)
-    fill(tmp_path / "Test", 7, seed=3)
-    (tmp_path / "node-2" / "a.heic").touch()
-    config = replace(CONFIG, batch_size=2, simulate=False)
-    for partition, data in (("folders", tmp_path), ("iid", tmp_path / "node-1")):
-        file = write_data_file(run_data(replace(config, partition=partition, data=str(data))))
-        got = read_data_file(f"/dev/fd/{file.fileno()}")
-        if isinstance(got, Folders):
-            assert got.public is not None
-            assert torch.equal(got.public.images, load(tmp_path / "Test").images)
-            assert torch.equal(got.nodes[2].images, load(tmp_path / "node-2").images)
-            assert got.nodes[2].left_out == ("1 .heic (pip install pillow-heif)",)
-        else:
-            assert torch.equal(got.images, load(data).images)
-        file.close()
+    path = str(tmp_path if partition == "folders" else tmp_path / "node-1")
+    out = tmp_path / "run"
+    train(replace(CONFIG, simulate=False, partition=partition, data=path, out=str(out)))
+    result = train(RunConfig(resume=str(out), rounds=4, simulate=True))
+    assert result.rounds == 4
+    assert [file.read_text() for file in out.glob("private/data-*.txt")] == [path]
 
 
 def test_machines_read_only_their_own_folder_and_hear_of_the_others_counts(tmp_path: Path) -> None:

@@ -159,11 +159,7 @@ def _divide_dataset(config: RunConfig, data: ImageData, *, is_rank: bool) -> Run
     """Divides one dataset among the D-Nodes. `is_rank` says that this process is one node of several."""
     check_labels(data)
     data = hide_private_metadata(config, data)
-    local_nodes: set[int] | None = None  # None stands for all nodes.
-    if is_rank:
-        local_nodes = {int(os.environ["RANK"])}
-    elif config.num_nodes > 1 and not config.simulate:
-        local_nodes = set()  # Other processes train; this one only checks the data.
+    local_nodes = {int(os.environ["RANK"])} if is_rank else None
     parts = divide_into_parts(config, data, local_nodes)
     lines: tuple[str, ...] = ()
     if local_nodes is None or 0 in local_nodes:

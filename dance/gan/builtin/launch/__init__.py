@@ -2,7 +2,7 @@
 
 resolving, resuming   the settings of a new run, and of a resumed one
 agreement, invited    how the nodes of other machines get the hub's settings
-processes, sharing    the local processes, and the data that they get
+processes             the local processes, and the data that they get
 privacy               the limits of a private run
 stored_data           the digests by which a resumed run knows its images
 """

@@ -15,7 +15,6 @@ from dance.data import ImageData
 from dance.data.sets.sources import list_dataset_names
 from dance.gan.builtin.config import RunConfig, under_torchrun
 from dance.gan.builtin.data.node_data import FOLDERS, Folders, RunData, is_one_node, is_private
-from dance.gan.builtin.output.commands import RUN
 from dance.gan.common.settings import refusal
 from dance.gan.one_shot.private import account
 from dance.gan.one_shot.private.terms import describe_unprotected, params_of
@@ -25,8 +24,6 @@ def rename_private_data(config: RunConfig, data: ImageData) -> ImageData:
     """Returns a caller's images, in a private run under a name that no public dataset has."""
     if not config.is_private:
         return data
-    if RUN in os.environ:  # the launching process has read them, and its config says whether they are public
-        return replace(data, name=config.data)
     return replace(data, name=f"own {data.name}") if data.name in list_dataset_names() else data
 
 
@@ -98,16 +95,13 @@ def _select_test_data(config: RunConfig, data: ImageData | None) -> ImageData | 
 
 
 def _describe_private_run(config: RunConfig, data: RunData, *, has_test: bool) -> Iterator[str]:
-    """Yields the lines that this process prints before the run; of local processes only the hub prints."""
-    is_hub = not under_torchrun() or os.environ["RANK"] == "0"
-    if not is_hub and RUN in os.environ:
-        return
+    """Yields the lines that this process prints before the run."""
     owners = f"{len(data.parts)} nodes"
     if is_one_node(config):
         owners = "node 1 alone; --partition folders gives each node its own"
     yield f"{escape_invisible(config.data)}: private images of {owners}"
     yield describe_unprotected(data.parts[0].shape[1:], data.num_classes)
-    if not is_hub:
+    if under_torchrun() and os.environ["RANK"] != "0":
         return
     if not has_test:
         yield "no test images: images are drawn, score and FID are not measured"

@@ -1,30 +1,64 @@
-"""Launches a local process for each node of a run. Each executes `python -m dance.gan`."""
+"""Launches a local process for each node of a run, and passes them the images, which are read once."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+import pickle
+import tempfile
+from collections.abc import Callable
+from functools import partial
 from typing import IO
+
+import torch
 
 from dance.errors import DanceError, NonFiniteError
 from dance.gan.builtin.config import HUB, RunConfig
+from dance.gan.builtin.data.node_data import RunData
 from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.output.commands import RUN, resume_command
 from dance.gan.builtin.output.following import Follower, OnEvaluation
 from dance.gan.builtin.output.reports import Result
-from dance.gan.common.ranks import MAX_RESTARTS, choose_launcher
+from dance.gan.common.ranks import import_modules, launch_ranks
+
+
+def write_data_file(data: RunData) -> IO[bytes]:
+    """Returns an open file without a name, so that the images in it disappear with the run."""
+    file = tempfile.TemporaryFile()  # noqa: SIM115  # closed by the caller
+    try:
+        torch.save(data, file)
+        file.flush()
+    except OSError as error:
+        raise DanceError(
+            f"the images cannot be written to {tempfile.gettempdir()} for the processes of the nodes "
+            f"({error.strerror or error}); set TMPDIR to a folder with more room"
+        ) from error
+    return file
+
+
+def map_data_file(descriptor: int) -> RunData:
+    """Maps the file of `write_data_file` into memory. It is trusted: our own launcher has written it."""
+    data: RunData = torch.load(f"/dev/fd/{descriptor}", mmap=True, weights_only=False)
+    return data
 
 
 def train_in_processes(
-    config: RunConfig, input_files: Sequence[IO[bytes]], lock_id: str, on_evaluation: OnEvaluation | None
+    config: RunConfig,
+    train_node: Callable[[int], None],
+    data_file: IO[bytes],
+    lock_id: str,
+    on_evaluation: OnEvaluation | None,
+    *,
+    is_preloaded: bool,
 ) -> Result:
     """Starts the processes, waits for them, and reads the result from the run's folder.
 
     Args:
         config: The final settings.
-        input_files: Open files with the settings and the data, which the processes inherit.
+        train_node: The work of each process, which takes the descriptor of ``data_file``.
+        data_file: From `write_data_file`.
         lock_id: That of the lock on the run's folder.
         on_evaluation: Is called in this process with each new line of metrics.jsonl.
+        is_preloaded: As for `launch_ranks`.
     """
     rounds_done = 0
     if config.resume is not None:
@@ -33,18 +67,23 @@ def train_in_processes(
     poll = (lambda: None) if on_evaluation is None else Follower(metrics_path, on_evaluation, rounds_done)
     summary_path = config.folder / "summary.json"
     old_mtime_ns = summary_path.stat().st_mtime_ns if summary_path.exists() else None
-    descriptors = [file.fileno() for file in input_files]
     try:
-        choose_launcher(config.device)(
-            "dance.gan.__main__",
-            [f"/dev/fd/{descriptor}" for descriptor in descriptors],
+        launch_ranks(
+            partial(train_node, data_file.fileno()),
+            partial(import_modules, ["dance.gan.builtin.run", "dance.gan.builtin.training"]),
             num_processes=config.num_nodes,
+            device=config.device,
+            is_preloaded=is_preloaded,
             threads=config.threads,
-            files=descriptors,
-            restarts=MAX_RESTARTS,
+            files=[data_file.fileno()],
             environment={RUN: lock_id},
             poll=poll,
         )
+    except pickle.PicklingError as error:
+        raise ValueError(
+            f"models: they cannot be pickled for the processes of the nodes ({error}); build them by a "
+            "function in a module of its own, or use RunConfig(simulate=True)"
+        ) from error
     except NonFiniteError:  # Its message already names a remedy.
         raise
     except DanceError as error:
