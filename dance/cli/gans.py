@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Collection
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import ClassVar
 
@@ -15,7 +15,7 @@ from dance.base import slurm
 from dance.base.launch import EXIT_INTERRUPTED
 from dance.cli.parsing import build_config, read_flags
 from dance.gan.builtin.config import RunConfig, under_torchrun
-from dance.gan.builtin.config.named_settings import read_config_file, read_setting_names
+from dance.gan.builtin.config.named_settings import apply_settings, flatten_settings, read_config_file
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -46,23 +46,14 @@ examples:
   dance train --config runs/first/config.json --seed 1 --out runs/second
   dance train --invitation clinic-a.invitation --data photos
   torchrun --nproc-per-node 5 -m dance train --d-nodes 4 --out runs/first"""
-    flags, explicit_settings = _parse_train_flags(arguments, description)
-    if flags.invitation is None:
-        return _run_training(flags.run, explicit_settings)
-    return _train_invited(Path(flags.invitation), flags.run, explicit_settings)
-
-
-def _parse_train_flags(arguments: list[str], description: str) -> tuple[TrainConfig, set[str]]:
-    """Returns the flags on top of the settings in --config, and the names of the explicit settings."""
-    values = read_flags(TrainConfig, "dance train", description, arguments)
-    if values.get("config") is None:
-        return build_config(TrainConfig, values), set(values)
-    path = Path(values["config"]).expanduser()
-    defaults = TrainConfig(run=read_config_file(path))
-    flags = build_config(TrainConfig, values, defaults)
-    # --codecs changes the codecs that it names, and keeps the file's others.
-    run_config = replace(flags.run, codecs={**defaults.run.codecs, **flags.run.codecs})
-    return replace(flags, run=run_config), {*values, *read_setting_names(path)}
+    flags = flatten_settings(read_flags(TrainConfig, "dance train", description, arguments))
+    file = flags.pop("config", None)
+    invitation = flags.pop("invitation", None)
+    settings = ({} if file is None else read_config_file(Path(file).expanduser())) | flags
+    config = apply_settings(RunConfig(), settings)
+    if invitation is None:
+        return _run_training(config, settings.keys())
+    return _train_invited(Path(invitation), config, settings.keys())
 
 
 def _run_training(config: RunConfig, explicit_settings: Collection[str]) -> int:

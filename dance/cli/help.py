@@ -18,7 +18,8 @@ from typing import Any
 from dance.cli.flags import Flag, add_flag, iterate_flags
 from dance.data.sites.layout import Layout
 from dance.gan.builtin.config import RunConfig
-from dance.gan.builtin.config.defaults import NETWORK_SETTINGS, non_default_settings, with_model_defaults
+from dance.gan.builtin.config.defaults import NETWORK_SETTINGS, with_model_defaults
+from dance.gan.builtin.config.named_settings import list_given
 from dance.gan.builtin.config.settings import OWN_SETTINGS, PAINTER
 
 HEADINGS = {
@@ -206,7 +207,7 @@ def describe_default(name: str, value: str) -> str:
     elif name in NETWORK_SETTINGS:
         text = f"default for networks: {value}"
     painter = with_model_defaults(RunConfig(model=PAINTER, algorithm=owners[0] if owners else "ac-gan"))
-    painter_default = non_default_settings(painter).get(name)
+    painter_default = list_given(painter).get(name)
     if painter_default is not None and name != "model":
         text += f"; with --model {PAINTER}: {painter_default}"
     return text

@@ -14,7 +14,7 @@ from dance.cli.gans import TrainConfig
 from dance.cli.parsing import parse
 from dance.gan import ExpertsConfig, RunConfig
 from dance.gan.builtin.compare.methods import parse_methods
-from dance.gan.builtin.config.named_settings import read_config_file
+from dance.gan.builtin.config.named_settings import apply_settings, read_config_file
 from dance.gan.builtin.config.validation import validate
 
 STORED = RunConfig(algorithm="moments", experts=ExpertsConfig(plan="kinds"))
@@ -40,7 +40,7 @@ def test_aliases_in_python_flags_and_files(tmp_path: Path) -> None:
         RunConfig(algorithm="private", experts=ExpertsConfig(plan="thumbnails")),
         replace(STORED, algorithm="private"),
         RunConfig.from_json(values),
-        read_config_file(tmp_path / "run.json"),
+        apply_settings(RunConfig(), read_config_file(tmp_path / "run.json")),
         parse(TrainConfig, "dance train", "", flags).run,
     ):
         assert config.to_json() == STORED.to_json()

@@ -9,15 +9,17 @@ from typing import Any
 import pytest
 import torch
 from processes import HANGS_S, run_once
+from sessions import gather_objects
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
 import dance
 from dance.data import ImageData
-from dance.distributed.groups.settings_check import GroupGather
 from dance.errors import DanceError, VersionError
 from dance.gan import AcganConfig, RunConfig
-from dance.gan.builtin.launch.agreement import check_data, follow_plan, list_shared_settings
+from dance.gan.builtin.config.named_settings import list_given
+from dance.gan.builtin.launch.agreement import check_data, follow_plan
+from dance.gan.builtin.launch.hub_settings import list_shared_settings
 from dance.gan.builtin.meeting import Meeting, Plan
 from dance.gan.builtin.stopping import Stop
 from dance.local_sgd import LocalSGD
@@ -27,18 +29,16 @@ pytestmark = pytest.mark.processes
 BASE = RunConfig(d_nodes=2)
 # What node 2 has of its own, and what is said of it; None: it may.
 CASES: dict[str, tuple[dict[str, Any], str | None]] = {
-    "seed": ({"seed": 7}, "--seed differs between the nodes: 0 at node 0, 7 at node 2"),
-    "rounds": ({"rounds": 10}, "--rounds differs between the nodes: 2000 at node 0, 10 at node 2"),
-    "nodes": ({"d_nodes": 3}, "--d-nodes differs between the nodes: 2 at node 0, 3 at node 2"),
-    "codec": (
-        {"codecs": {"image": "int8"}},
-        "--codecs.image differs between the nodes: None at node 0, int8",
-    ),
-    "group": ({"acgan": AcganConfig(period=3)}, "--acgan.period differs between the nodes: None at"),
-    "data": ({"data": "mnist"}, "--data differs between the nodes: digits at node 0, mnist at node 2"),
-    "folder": ({"data": "/secret/place"}, "--data differs between the nodes: digits at node 0, files at"),
+    "seed": ({"seed": 7}, "--seed: the hub's run has 0, not 7"),
+    "rounds": ({"rounds": 10}, "--rounds: the hub's run has 2000, not 10"),
+    "nodes": ({"d_nodes": 3}, "--d-nodes: the hub's run has 2, not 3"),
+    "codec": ({"codecs": {"image": "int8"}}, "--codecs.image: the hub's run has the default, not int8"),
+    "group": ({"acgan": AcganConfig(period=3)}, "--acgan.period: the hub's run has None, not 3"),
+    "data": ({"data": "mnist"}, "--data: the hub's run has digits, not mnist"),
+    "folder": ({"data": "/secret/place"}, "--data: the hub's run has digits, not files"),
+    "evaluation": ({"evaluate_every": 3}, "--evaluate-every: the hub's run has 500, not 3"),
+    "privacy": ({"epsilon": 1.0}, "adds no noise"),
     "own": ({"out": "elsewhere", "threads": 2, "image_size": 8}, None),
-    "evaluation": ({"out": "elsewhere", "evaluate_every": 3, "evaluate_at": (4,)}, None),
 }
 
 
@@ -63,7 +63,7 @@ def _agree(rank: int, _: int) -> dict[str, Any]:
         name="mine", images=images, labels=labels, test_images=images, test_labels=labels, num_classes=3
     )
     with pytest.raises(DanceError) as other:
-        check_data(data, GroupGather(None, torch.device("cpu")))
+        check_data(data, gather_objects)
     said["images"] = str(other.value)
     ddp = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(3, 3))
     with pytest.raises(ValueError, match="attach") as error:
@@ -92,12 +92,18 @@ def _agree(rank: int, _: int) -> dict[str, Any]:
 def test_a_setting_that_differs_from_the_hubs_is_named(name: str) -> None:
     changes, message = CASES[name]
     plan = Plan("run", False, list_shared_settings(BASE))
-    if message is not None:
-        with pytest.raises(DanceError, match=message):
-            follow_plan(replace(BASE, **changes), (), plan, 2)
+    own = replace(BASE, **changes)
+    if message is None:
+        assert follow_plan(own, list_given(own), plan, 2) == own
         return
-    kept = {field: value for field, value in changes.items() if not field.startswith("evaluate")}
-    assert follow_plan(replace(BASE, **changes), (), plan, 2) == replace(BASE, **kept)
+    with pytest.raises(DanceError, match=message):
+        follow_plan(own, list_given(own), plan, 2)
+
+
+def test_a_node_takes_the_settings_that_it_was_not_given() -> None:
+    hub = replace(BASE, seed=7, data="mnist", codecs={"image": "fp16"}, acgan=AcganConfig(period=3))
+    config = follow_plan(RunConfig(), (), Plan("run", False, list_shared_settings(hub)), 2)
+    assert config == replace(hub, out="runs/ac-gan-mnist")
 
 
 def test_a_resumed_node_takes_the_hubs_settings_but_neither_paths_nor_code() -> None:
@@ -105,11 +111,14 @@ def test_a_resumed_node_takes_the_hubs_settings_but_neither_paths_nor_code() -> 
     settings = list_shared_settings(hub)
     assert "secret" not in str(settings)
     own = RunConfig(data="photos", resume="mine")
-    plan = Plan("run", True, {**settings, "out": "/elsewhere"})
+    plan = Plan("run", True, settings)
     assert follow_plan(own, (), plan, 2) == replace(hub, data="photos", out="mine", resume="mine", threads=1)
-    with pytest.raises(DanceError, match="--seed differs"):
+    with pytest.raises(DanceError, match="--seed: the hub's run has 7"):
         follow_plan(own, ["seed"], plan, 2)
-    with pytest.raises(DanceError, match="--generator differs"):
+    for name in ("out", "data"):
+        with pytest.raises(DanceError, match=f"the hub has sent '{name}'"):
+            follow_plan(own, (), Plan("run", True, {**settings, name: "/elsewhere"}), 2)
+    with pytest.raises(DanceError, match="--generator: the hub's run uses the code"):
         follow_plan(own, (), Plan("run", True, {**settings, "generator": "some:code"}), 2)
     with pytest.raises(DanceError, match="--resume is given at node 2, but not at node 0"):
         follow_plan(own, (), Plan("run", False, settings), 2)

@@ -1,8 +1,11 @@
-"""A simulated session on given images, for tests of the methods that send a few messages once."""
+"""Stand-ins for the start of a run: a simulated session on given images, and a gather without a meeting."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
+
+import torch.distributed as dist
 
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.data.node_data import NodeData, RunData
@@ -16,3 +19,10 @@ def session_of(config: RunConfig, parts: Sequence[NodeData]) -> Session:
     with Stop() as stop:
         data = RunData(parts=parts, real=None, num_classes=config.num_classes)
         return Session(config=config, data=data, run_id="test", stop=stop, usage=Usage())
+
+
+def gather_objects(value: object) -> list[Any]:
+    """Does the work of `Meeting.gather` in the default process group."""
+    values: list[Any] = [None] * dist.get_world_size()
+    dist.all_gather_object(values, value)
+    return values

@@ -27,11 +27,12 @@ import dance
 from dance.base.launch import check_launcher_variables, is_orphaned
 from dance.base.records import convert
 from dance.base.site_names import get_withdrawn_ranks
-from dance.distributed.groups.settings_check import Gather, make_version_error
+from dance.distributed.groups.settings_check import make_version_error
 from dance.distributed.groups.torch_internals import Store, TCPStore, get_store
 from dance.distributed.members import Members, listens, without_store_logging
 from dance.errors import DanceError, NonFiniteError, PeerError, RunEndedError
 from dance.gan.builtin.config import HUB
+from dance.gan.builtin.data.folders import Gather
 from dance.gan.builtin.notices import Notices
 from dance.gan.builtin.output.commands import RUN
 from dance.gan.builtin.process import say
@@ -156,7 +157,7 @@ class Meeting:
 
     def begin(self) -> None:
         """Waits until all nodes are ready to train."""
-        self.gather(torch.zeros(1, dtype=torch.int64))
+        self.gather(None)
         self.post("begun", b"yes")
 
     def renew_members(self) -> None:
@@ -188,11 +189,11 @@ class Meeting:
     def read(self, key: str) -> bytes | None:
         return self._notices.read(f"{self._launch_id}/{key}")
 
-    def gather(self, values: Tensor) -> Tensor:
-        """Returns the int64 vectors of all nodes, a row each. A withdrawn node may have the last one's."""
+    def gather(self, value: object) -> list[Any]:
+        """Returns the JSON values of all nodes. A withdrawn node may have that of the last one."""
         key = f"gather/{self._num_gathers}"
         self._num_gathers += 1
-        text = json.dumps(values.tolist()).encode()
+        text = json.dumps(value).encode()
         if self.read(f"{key}/{self.node}") not in (None, text):
             raise DanceError(
                 f"node {self.node} has other images than when the run began here; give it the same, or stop "
@@ -202,7 +203,7 @@ class Meeting:
         texts = self._collect(lambda node: self.read(f"{key}/{node}"), f"{self._launch_id}/{key}", keeps=True)
         last_text = texts[self.nodes[-1]]
         rows = [texts.get(node) or self.read(f"{key}/{node}") or last_text for node in range(self.num_nodes)]
-        return torch.tensor(list(map(json.loads, rows)), dtype=torch.int64)
+        return list(map(json.loads, rows))
 
     def _collect(self, read: Callable[[int], bytes | None], key: str, *, keeps: bool) -> dict[int, bytes]:
         texts = {}
@@ -300,9 +301,5 @@ def find_differing_node(matrix: Tensor, tolerance: float, gather: Gather) -> int
         row_signs = torch.randint(2, (num_rows,), generator=generator).to(matrix) * 2 - 1
         column_signs = torch.randint(2, (num_columns,), generator=generator).to(matrix) * 2 - 1
         projections.append(float(row_signs @ matrix @ column_signs) / matrix.numel() ** 0.5)
-    projection_bits = torch.tensor(projections, dtype=torch.float64).view(torch.int64)
-    projections_by_node = gather(projection_bits).view(torch.float64)
-    for node, deviations in enumerate(projections_by_node - projections_by_node[0]):
-        if (deviations.abs() > tolerance).any():
-            return node
-    return None
+    rows = torch.tensor(gather(projections), dtype=torch.float64)
+    return next((node for node, row in enumerate(rows) if ((row - rows[0]).abs() > tolerance).any()), None)

@@ -22,22 +22,19 @@ from dance.base.outbox import take_sent
 from dance.base.threads import use_torch_threads
 from dance.base.transcript import SILENT
 from dance.data import ImageData
+from dance.data.sets.sources import list_dataset_names
 from dance.errors import needed_by
 from dance.gan.attached.diagnostics.report import is_diagnostic
 from dance.gan.builtin.config import HUB, RunConfig, under_torchrun
+from dance.gan.builtin.config.named_settings import list_given
 from dance.gan.builtin.config.validation import check_names, validate
-from dance.gan.builtin.data.given_data import read_user_data
+from dance.gan.builtin.data.folders import Datasets
 from dance.gan.builtin.data.label_history import LabelHistory
-from dance.gan.builtin.data.node_data import (
-    FOLDERS,
-    Folders,
-    RunData,
-    adopt_num_classes,
-    is_private,
-    run_data,
-)
-from dance.gan.builtin.launch.agreement import check_data, follow_plan, list_shared_settings
-from dance.gan.builtin.launch.privacy import check_before_reading, check_limits, redact, rename_private_data
+from dance.gan.builtin.data.node_data import FOLDERS, RunData, adopt_num_classes, is_private, run_data
+from dance.gan.builtin.data.reading import read_user_data
+from dance.gan.builtin.launch.agreement import check_data, follow_plan
+from dance.gan.builtin.launch.hub_settings import list_shared_settings
+from dance.gan.builtin.launch.privacy import check_before_reading, check_limits, redact
 from dance.gan.builtin.launch.processes import map_data_file, train_in_processes, write_data_file
 from dance.gan.builtin.launch.resolving import Images, Resolution, resolve
 from dance.gan.builtin.launch.resuming import find_run_id, migrate_checkpoints
@@ -222,7 +219,7 @@ def _train_rank(call: _Call) -> Result:
         plan = meeting.agree(proposal)
         if not is_hub:
             config = settings if plan.resumes else dataclasses.replace(config, resume=settings.resume)
-        config = follow_plan(config, call.named, plan, meeting.node)
+        config = follow_plan(config, list_given(settings, call.named), plan, meeting.node)
         if call.announces and not plan.resumes:
             _announce(resolution)
         return _follow_plan(call, config, plan, stop, meeting)
@@ -233,7 +230,7 @@ def _follow_plan(call: _Call, config: RunConfig, plan: Plan, stop: Stop, meeting
     validate(config)
     history = recall_labels(config, plan.run_id, meeting.gather)
     config, user_data = _adopt_user_data(config, call.data, history)
-    check_before_reading(config, meeting.node, user_data)
+    check_before_reading(config, user_data)
     with _register_models(config, call.models) as config, lock_folder(config.folder, plan.launch_id, say):
         data = run_data(config, user_data, meeting.gather, history=history)
         if data.real is not None and config.partition != FOLDERS:
@@ -328,16 +325,16 @@ def _prepare(config: RunConfig, data: RunData) -> tuple[RunConfig, RunData]:
 
 def _adopt_user_data(
     config: RunConfig, data: object, history: LabelHistory
-) -> tuple[RunConfig, ImageData | Folders | None]:
+) -> tuple[RunConfig, ImageData | Datasets | None]:
     """Reads the `data` argument of `run`. Returns a config whose `data` is its name, and the images."""
     with history.spell_as_before():
         user_data = read_user_data(config, data)
-    if isinstance(user_data, ImageData):
-        user_data = rename_private_data(config, user_data)
-        config = dataclasses.replace(config, data=user_data.name)
-    elif user_data is not None and user_data.from_datasets:
-        config = dataclasses.replace(config, data="datasets")
-    return config, user_data
+    if user_data is None:
+        return config, None
+    name = user_data.name if isinstance(user_data, ImageData) else "datasets"
+    if config.is_private and name in list_dataset_names():  # Those count as public.
+        name = f"own {name}"
+    return dataclasses.replace(config, data=name), user_data
 
 
 @contextmanager

@@ -16,8 +16,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import torch
-
 from dance.base.records import convert
 from dance.base.site_names import INVITATION_VARIABLE, get_site_names, is_invited
 from dance.distributed.exchange import Meters, Traffic, raw_nbytes
@@ -287,4 +285,4 @@ class _StorePost(Post):
         return [self.make_row(self._session.node), *self._rows.values()]
 
     def wait_for_all(self) -> None:
-        self._meeting.gather(torch.zeros(1, dtype=torch.int64))
+        self._meeting.gather(None)

@@ -14,7 +14,7 @@ import torch
 from dance import cli
 from dance.data import ImageData, load
 from dance.gan import RunConfig, run
-from dance.gan.builtin.config.named_settings import read_config_file
+from dance.gan.builtin.config.named_settings import apply_settings, read_config_file
 from dance.gan.scores.evaluator import Evaluator
 from dance.gan.scores.usefulness import match_class_shares, usefulness
 
@@ -117,7 +117,7 @@ def test_a_file_of_settings(tmp_path: Path, capsys: pytest.CaptureFixture[str]) 
     assert cli.main(["train", "--config", str(file), "--rounds", "2", "--simulate", "--out", str(out)]) == 0
     done = RunConfig.from_json(json.loads((out / "config.json").read_text()))
     assert (done.rounds, done.d_nodes, done.acgan.period, done.codecs) == (2, 2, 7, {"image": "int8"})
-    again = read_config_file(out / "config.json")
+    again = apply_settings(RunConfig(), read_config_file(out / "config.json"))
     assert again == replace(done, out=None)
     for text, error in (
         ('{"d_nods": 3}', "did you mean 'd_nodes'"),

@@ -14,7 +14,7 @@ import pytest
 import dance
 from dance.errors import DanceError
 from dance.gan import AcganConfig, FlganConfig, GossipganConfig, Loss, RunConfig, run
-from dance.gan.builtin.config.named_settings import parse_setting, read_config_file
+from dance.gan.builtin.config.named_settings import apply_settings, parse_setting, read_config_file
 from dance.gan.builtin.config.validation import validate
 from dance.gan.builtin.run import train
 from dance.policy import Fixed
@@ -150,7 +150,7 @@ def test_saved_settings_of_single_codecs_become_codecs(
         expected = RunConfig(algorithm=reader, codecs=codecs if reader == algorithm else {})
         assert RunConfig.from_json(saved) == expected
         (tmp_path / "config.json").write_text(json.dumps(saved))
-        assert read_config_file(tmp_path / "config.json") == expected
+        assert apply_settings(RunConfig(), read_config_file(tmp_path / "config.json")) == expected
 
 
 def test_saved_codecs_take_precedence_and_saved_defaults_add_none() -> None:

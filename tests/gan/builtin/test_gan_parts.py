@@ -13,10 +13,11 @@ import pytest
 import torch
 from PIL import Image
 from processes import run_ranks
+from sessions import gather_objects
+from tiny_gan import as_rank
 from torch import nn
 
 from dance.data import load
-from dance.distributed.groups.settings_check import GroupGather
 from dance.errors import DanceError
 from dance.gan import RunConfig, run
 from dance.gan.builtin.data.node_data import divide_into_parts, run_data
@@ -106,7 +107,7 @@ def other_test(root: Path) -> str:
     fill(root / "node-1", 5)
     fill(root / "node-2", 5)
     fill(root / "test", 5, mode="RGB")
-    return r"test: images are 8 x 8 colour, of node-1 8 x 8 grey"
+    return r"images of test are 8 x 8 colour, of node-1 8 x 8 grey"
 
 
 @pytest.mark.parametrize("break_it", [too_few, missing, other_size, other_test])
@@ -127,7 +128,7 @@ def _seen(rank: int, root: str) -> Any:
     # A machine for each rank, at which the path means something else.
     config = replace(CONFIG, data=f"{root}/machine-{rank}", simulate=False)
     try:
-        found = run_data(config, None, GroupGather(None, torch.device("cpu")))
+        found = run_data(config, None, gather_objects)
     except (DanceError, ValueError) as error:
         return str(error)
     return [
@@ -156,25 +157,32 @@ def test_machines_read_only_their_own_folder_and_hear_of_the_others_counts(tmp_p
     assert run_ranks(_seen, 3, str(tmp_path)) == expected
 
 
-def _seen_both(rank: int, roots: list[str]) -> list[Any]:
-    return [_seen(rank, root) for root in roots]
+def test_images_of_unlike_ranges_are_told_to_all_machines(tmp_path: Path) -> None:
+    for machine, factor in ((1, 257), (2, 1)):  # 16 bits, and 8 bits in 16
+        folder = tmp_path / f"machine-{machine}"
+        folder.mkdir(parents=True)
+        for number in range(5):
+            pixels = np.arange(256, dtype=np.uint16).reshape(16, 16) * factor
+            Image.fromarray(pixels).save(folder / f"{number}.png")
+    for message in run_ranks(_seen, 3, str(tmp_path)):
+        assert "for black and white node-1 has 0 and 65,535, node-2 has 0 and 255" in message
 
 
-def test_images_of_unlike_ranges_or_unreadable_ones_are_told_to_all_machines(tmp_path: Path) -> None:
-    for root, other in (("unlike", 1), ("unread", 1), ("dark", 16)):
-        for machine, factor in ((1, 257), (2, other)):  # 16 bits, and 8 or 12 bits in 16
-            folder = tmp_path / root / f"machine-{machine}"
-            folder.mkdir(parents=True)
-            for number in range(5):
-                pixels = np.arange(256, dtype=np.uint16).reshape(16, 16) * factor
-                Image.fromarray(pixels).save(folder / f"{number}.png")
-    (tmp_path / "unread" / "machine-2" / "3.png").write_bytes(b"")
-    said = run_ranks(_seen_both, 3, [str(tmp_path / root) for root in ("unlike", "unread", "dark")])
-    for unlike, *_ in said:
-        assert "for black and white node-1 has 0 and 65,535, node-2 has 0 and 255" in unlike
-    assert "3.png: not a readable image (an empty file)" in said[2][1]
-    assert all("the images of node-2 cannot be read" in unread for _, unread, _ in said[:2])
-    assert said[2][2].endswith("By the images of other nodes it is --image-range 0 65535")
+def _train_at_machine(rank: int, root: str) -> str:
+    config = replace(CONFIG, data=f"{root}/machine-{rank}", out=f"{root}/run-{rank}", simulate=False)
+    with as_rank(rank, config), pytest.raises(DanceError) as error:
+        train(config)
+    torch.distributed.barrier()  # Rank 0 may serve the store.
+    return str(error.value)
+
+
+def test_an_unreadable_image_ends_all_machines_and_is_named_only_at_its_own(tmp_path: Path) -> None:
+    fill(tmp_path / "machine-1", 5)
+    fill(tmp_path / "machine-2", 5)
+    (tmp_path / "machine-2" / "03.png").write_bytes(b"")
+    *others, own = run_ranks(_train_at_machine, 3, str(tmp_path))
+    assert "03.png: not a readable image (an empty file)" in own
+    assert others == ["node 2 has ended: its own terminal says why"] * 2
 
 
 def test_machines_with_unlike_images_all_say_so(tmp_path: Path) -> None:

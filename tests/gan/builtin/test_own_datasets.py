@@ -18,8 +18,8 @@ from torch.utils.data import Dataset, TensorDataset
 from dance.data import from_dataset, load
 from dance.errors import DanceError
 from dance.gan import RunConfig, load_generator
-from dance.gan.builtin.data.given_data import read_user_data
 from dance.gan.builtin.data.node_data import run_data
+from dance.gan.builtin.data.reading import read_user_data
 from dance.gan.builtin.models import Models
 from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.run import train

@@ -54,7 +54,7 @@ def test_a_run_keeps_real_images_and_their_path_private() -> None:
     for name in ("real.png", "latest.png", "previous-1/real.png"):
         assert shows_real_image(Path("run/private", name))
     assert stat.S_IMODE(Path("run/private").stat().st_mode) == 0o700
-    assert read_config_file(Path("run/config.json")).data == CONFIG.data
+    assert read_config_file(Path("run/config.json"))["data"] == CONFIG.data
 
 
 def test_a_run_without_its_private_folder_opens_and_asks_for_its_images() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Callable
 from pathlib import Path
@@ -18,7 +17,6 @@ from torch import Tensor
 from dance.data import ImageData, load
 from dance.errors import DanceError
 from dance.gan import RunConfig
-from dance.gan.builtin.data.folder_info import UNREADABLE
 from dance.gan.builtin.data.node_data import NodeData, run_data
 from dance.gan.builtin.launch.agreement import check_data
 from dance.gan.builtin.models.normals import Fitted
@@ -285,19 +283,19 @@ def test_another_accountant_agrees(epsilon: float) -> None:
 
 @pytest.mark.parametrize("private", [False, True])
 def test_nodes_compare_nothing_that_one_image_changes(private: bool) -> None:
-    said: list[list[Tensor]] = []
+    said: list[list[object]] = []
     for count in (60, 61):
         images, labels = torch.zeros(count, *SHAPE), torch.arange(count) % CLASSES
         own = {"images": images, "labels": labels, "test_images": images, "test_labels": labels}
-        sent: list[Tensor] = []
+        sent: list[object] = []
 
-        def gather(values: Tensor, sent: list[Tensor] = sent) -> Tensor:
-            sent.append(values)
-            return values.unsqueeze(0)
+        def gather(value: object, sent: list[object] = sent) -> list[object]:
+            sent.append(value)
+            return [value]
 
         check_data(ImageData(name="mine", num_classes=CLASSES, **own), gather, private=private)
         said.append(sent)
-    assert torch.equal(torch.cat(said[0]), torch.cat(said[1])) == private
+    assert (said[0] == said[1]) == private
 
 
 @pytest.mark.parametrize("private", [False, True])
@@ -305,19 +303,12 @@ def test_a_folder_is_described_alike_with_one_image_more(
     private: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("RANK", "1")
-    said: list[Tensor] = []
+    monkeypatch.setenv("WORLD_SIZE", "3")
+    said: list[object] = []
 
-    def gather(values: Tensor) -> Tensor:
-        said.append(values)
-        if len(values) == 2:  # the digest and the length of the description that follows
-            return torch.stack([torch.zeros_like(values), values, torch.zeros_like(values)])
-        own = json.loads(values.numpy().tobytes())
-        texts = [json.dumps(own | {"num_images": count}, separators=(",", ":")) for count in (0, UNREADABLE)]
-        hub, other = (
-            torch.frombuffer(bytearray(text.ljust(values.nbytes), "ascii"), dtype=torch.int64)
-            for text in texts
-        )
-        return torch.stack([hub, values, other])
+    def gather(value: object) -> list[object]:
+        said.append(value)
+        return [[], value, value]
 
     for count in (60, 61):
         folder = tmp_path / str(count) / "node-1"
@@ -329,7 +320,6 @@ def test_a_folder_is_described_alike_with_one_image_more(
             partition="folders",
             d_nodes=2,
         )
-        with pytest.raises(DanceError, match="node-2"):  # which cannot read its images
-            run_data(config, gather=gather)
-    assert len(said) == 4
-    assert all(map(torch.equal, said[:2], said[2:])) == private
+        run_data(config, gather=gather)
+    first, second = said
+    assert (first == second) == private

@@ -9,10 +9,9 @@ from __future__ import annotations
 import logging
 import os
 import shlex
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
 
 from dance.base import slurm
 from dance.base.files import lock_folder
@@ -25,8 +24,8 @@ from dance.gan.builtin.compare.methods import Method, parse_methods
 from dance.gan.builtin.compare.running import locate_log, train_all
 from dance.gan.builtin.config import RunConfig, under_torchrun
 from dance.gan.builtin.config.data_paths import make_placeholder
-from dance.gan.builtin.config.defaults import non_default_settings, with_model_defaults
-from dance.gan.builtin.config.named_settings import flatten_settings, set_by_name
+from dance.gan.builtin.config.defaults import with_model_defaults
+from dance.gan.builtin.config.named_settings import Settings, apply_settings, list_given
 
 DESCRIPTION = """Train several methods over several seeds under one budget, and write report.html,
 report.md, compare.png and compare.json to --out. Finished runs are kept, so the same command resumes after
@@ -100,8 +99,7 @@ def plan_runs(config: CompareConfig, named: Collection[str] = ()) -> list[tuple[
     """Returns each run with its label, seed by seed, so that every method has a first result early."""
     from dance.gan.builtin.launch.resolving import list_ineffective_settings
 
-    values = flatten_settings(config.run.to_json())
-    given = {name: values[name] for name in values if name in named} | non_default_settings(config.run)
+    given = list_given(config.run, named)
     _check_flags(config, given)
     common = given
     methods = parse_methods(config.methods) if config.methods else race.METHODS
@@ -139,15 +137,12 @@ def _name_folders(methods: Sequence[Method]) -> Iterator[str]:
         yield f"{name}-{hash_text(methods[index].label)}" if name in names[:index] else name
 
 
-def _configure(settings: Mapping[str, Any]) -> RunConfig:
+def _configure(settings: Settings) -> RunConfig:
     """Returns the valid config that the run will save, with a budget that ends it, and points for a curve."""
     from dance.gan.builtin.config.validation import validate
     from dance.gan.one_shot.private.terms import apply_implied_settings
 
-    values: dict[str, Any] = {}
-    for name, value in settings.items():
-        set_by_name(values, name, value)
-    config = RunConfig.from_json(values)
+    config = apply_settings(RunConfig(), settings)
     if config.algorithm == "standalone":  # it sends no bytes that could limit it
         config = replace(config, megabytes=None)
     if config.algorithm != "moments":  # a common --epsilon is meant only for private methods

@@ -22,9 +22,8 @@ from dance.base.write_text import (
 )
 from dance.gan.builtin.compare.curves import COSTS, average_seeds, draw_picture, measure_cost_ratio
 from dance.gan.builtin.compare.folder import Finished
-from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.data_paths import make_placeholder
-from dance.gan.builtin.config.named_settings import flatten_settings
+from dance.gan.builtin.config.named_settings import list_given
 from dance.gan.common.page import assign_css_classes, load_template
 
 Methods = Mapping[str, Sequence[Finished]]  # the runs by label
@@ -174,12 +173,10 @@ def _list_notes(methods: Methods, *, has_ratios: bool) -> Iterator[str]:
 
 def _list_settings(methods: Methods) -> list[tuple[str, str]]:
     """Returns the settings that are not at their defaults: those of all methods, and then each one's own."""
-    defaults = flatten_settings(RunConfig().to_json()) | {"algorithm": None, "data": None}
     changes = {}
     for label, (run, *_) in methods.items():
-        values = flatten_settings(run.config.to_json()) | {"data": make_placeholder(run.config.data)}
-        names = [name for name in values if values[name] != defaults.get(name) and name not in _UNLISTED]
-        changes[label] = [f"{name}={values[name]}" for name in names]
+        values = list_given(run.config, ["algorithm"]) | {"data": make_placeholder(run.config.data)}
+        changes[label] = [f"{name}={value}" for name, value in values.items() if name not in _UNLISTED]
     common = [text for text in changes[label] if all(text in texts for texts in changes.values())]
     own = [(label, [text for text in texts if text not in common]) for label, texts in changes.items()]
     return [(name, "; ".join(texts)) for name, texts in [("all methods", common), *own] if texts]

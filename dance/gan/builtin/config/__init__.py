@@ -4,7 +4,7 @@ The docstring of each field is the help text of its flag. Nested configs such as
 
     settings         the nested configs, and tables of which settings belong to which algorithm
     defaults         values that depend on the algorithm or the model
-    named_settings   settings by dotted name, and in files
+    named_settings   settings by dotted name, their layers, and their files
     objects          codecs, topologies, traces, policies and losses as text
     simulation       the speed of simulated nodes
     validation       the checks before a run starts
@@ -330,13 +330,6 @@ class RunConfig:
     def own_loss(self) -> Loss | None:
         """Returns the user's loss, or None if `loss` is a name."""
         return self.loss if isinstance(self.loss, Loss) else None
-
-    def objects(self) -> dict[str, Any]:
-        """Returns the settings that hold a policy or a loss, which `to_json` cannot save."""
-        names = [name for name in ("codec", "loss") if isinstance(getattr(self, name), (Policy, Loss))]
-        if any(isinstance(codec, Policy) for codec in self.codecs.values()):
-            names.append("codecs")
-        return {name: getattr(self, name) for name in names}
 
     def codec_of(self, kind: str) -> str:
         """Returns the codec of a key of `codecs` as text, or "auto"."""

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from dance.gan.builtin.config import RunConfig
-from dance.gan.builtin.config.named_settings import flatten_settings
+from dance.gan.builtin.config.named_settings import apply_settings, list_given
 from dance.gan.builtin.config.settings import IGNORED
 
 # The settings by which a user asks for networks that train over many rounds, rather than for Gaussians.
@@ -29,24 +29,17 @@ PAINTER_DEFAULTS: dict[str, Any] = {
 _DCGAN_EXPERTS_RATE = 1e-3
 
 
-def non_default_settings(config: RunConfig) -> dict[str, Any]:
-    """Returns the settings that differ from their defaults, by dotted name."""
-    defaults = flatten_settings(RunConfig().to_json())
-    settings = flatten_settings(config.to_json())
-    return {name: value for name, value in settings.items() if value != defaults.get(name)}
-
-
 def with_model_defaults(config: RunConfig, named: Collection[str] = ()) -> RunConfig:
     """Returns the config with its model's defaults; `named` settings are explicit even at their defaults."""
     if not config.paints:
         return config
-    explicit = {*named, *non_default_settings(config)}
-    changes = {name: value for name, value in PAINTER_DEFAULTS.items() if name not in explicit}
-    if config.algorithm == "experts" and "experts.batches" not in explicit:
-        changes["experts"] = replace(config.experts, batches=1)
-    if config.algorithm == "ac-gan" and "codec" not in explicit:
-        changes["codecs"] = {"feedback": "int8", **config.codecs}  # coarse feedback makes it draw frames
-    return replace(config, **changes)
+    given = list_given(config, named)
+    defaults = dict(PAINTER_DEFAULTS)
+    if config.algorithm == "experts":
+        defaults["experts.batches"] = 1
+    if config.algorithm == "ac-gan" and "codec" not in given:
+        defaults["codecs.feedback"] = "int8"  # coarse feedback makes it draw frames
+    return apply_settings(config, {name: value for name, value in defaults.items() if name not in given})
 
 
 def with_learning_rates(config: RunConfig) -> RunConfig:

@@ -1,4 +1,7 @@
-"""The settings of a run by dotted name, as in files and strings: `rounds`, `acgan.period`, `codecs.image`."""
+"""The settings of a run by dotted name, as in files and strings: `rounds`, `acgan.period`, `codecs.image`.
+
+A run's settings are layers of such dicts: defaults, a file, a stored run or the hub's, and the *given* ones.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,7 @@ import difflib
 import json
 import types
 import typing
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -18,21 +21,52 @@ from dance.base.records import RecordError, convert
 from dance.gan.builtin.config import LossName, RunConfig
 from dance.gan.builtin.config.data_paths import reveal_data
 from dance.gan.builtin.config.migration import RETIRED_SETTINGS, migrate_settings
+from dance.gan.builtin.config.objects import FROM_PYTHON
 from dance.gan.builtin.config.settings import ALIASES, CODEC_KINDS
 
+Settings = Mapping[str, Any]
 _RUN_CONFIG_FILE = "config.json"  # a run saves its settings under this name
 
 
-def flatten_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
+def flatten_settings(settings: Settings) -> dict[str, Any]:
     """Flattens one level of nested settings to dotted names."""
-    flat_settings = {}
+    flat_settings: dict[str, Any] = {}
     for name, value in settings.items():
         if isinstance(value, Mapping):
-            for member_name, member_value in value.items():
-                flat_settings[f"{name}.{member_name}"] = member_value
+            flat_settings |= {f"{name}.{member}": member_value for member, member_value in value.items()}
         else:
             flat_settings[name] = value
     return flat_settings
+
+
+def list_settings(config: RunConfig) -> dict[str, Any]:
+    """Returns all settings as they are read from a file: with lists for tuples, and Python's own floats."""
+    return flatten_settings(json.loads(json.dumps(config.to_json(), default=repr)))
+
+
+def list_given(config: RunConfig, named: Collection[str] = ()) -> dict[str, Any]:
+    """Returns the settings that differ from their defaults, and the ``named`` ones in any case."""
+    defaults = list_settings(RunConfig())
+    objects = flatten_settings(vars(config))  # with the policies and losses, which JSON lacks
+    return {
+        name: objects[name] if value == FROM_PYTHON else value
+        for name, value in list_settings(config).items()
+        if name in named or value != defaults.get(name)
+    }
+
+
+def apply_settings(config: RunConfig, settings: Settings) -> RunConfig:
+    """Returns the config with these settings. A group keeps the members that they do not name."""
+    fields = dict(vars(config))
+    for name, value in settings.items():
+        group, _, member = name.rpartition(".")
+        if group == "codecs":
+            fields[group] = {**fields[group], member: value}
+        elif group:
+            fields[group] = dataclasses.replace(fields[group], **{member: value})
+        else:
+            fields[name] = tuple(value) if isinstance(value, list) else value
+    return RunConfig(**fields)
 
 
 def describe_unknown_setting(name: str) -> str:
@@ -82,11 +116,6 @@ def describe_problem(name: str, error: RecordError) -> str:
     return f"{error.problem}; choose from {', '.join(choices)}" if choices else error.problem
 
 
-def to_plain_json(config: RunConfig) -> Any:
-    """Returns the settings as they are read from a file: with lists for tuples, and Python's own floats."""
-    return json.loads(json.dumps(config.to_json(), default=repr))
-
-
 def parse_setting(name: str, value: Any, source: str) -> Any:
     """Returns a setting's value as JSON. It may be written as on the command line.
 
@@ -112,41 +141,22 @@ def parse_setting(name: str, value: Any, source: str) -> Any:
     return ALIASES.get(value, value) if _list_choices(name) else value
 
 
-def read_setting_names(path: Path) -> set[str]:
-    """Returns the dotted names of the settings in a file that `read_config_file` reads."""
-    return {name.replace("-", "_") for name in flatten_settings(_read_settings(path))}
+def read_config_file(path: Path) -> dict[str, Any]:
+    """Returns the settings in a TOML or JSON file, whose groups are nested or dotted.
 
-
-def read_config_file(path: Path) -> RunConfig:
-    """Returns the settings in a TOML or JSON file; omitted ones keep their defaults.
-
-    Groups are nested or dotted. From a run's own config.json, `out` and `resume` are ignored, so a new run
-    starts. Raises ValueError for an unknown name, with the closest valid one, and for a wrong type.
+    From a run's own config.json, `out` and `resume` are ignored, so a new run starts. Raises ValueError for
+    an unknown name, with the closest valid one, and for a wrong type.
     """
-    values = reveal_data(_read_settings(path), path.parent)
-    settings: dict[str, Any] = {}
-    for key, value in flatten_settings(values).items():
-        name = key.replace("-", "_")
-        if path.name != _RUN_CONFIG_FILE or name not in ("out", "resume"):
-            set_by_name(settings, name, parse_setting(name, value, f"--config: {path}"))
-    return RunConfig.from_json(settings)
-
-
-def set_by_name(settings: dict[str, Any], name: str, value: object) -> None:
-    """Stores a value in nested settings under its dotted name."""
-    group, _, member_name = name.rpartition(".")
-    if group:
-        settings[group] = {**settings.get(group, {}), member_name: value}
-    else:
-        settings[name] = value
-
-
-def _read_settings(path: Path) -> Mapping[str, Any]:
-    """Returns the content of a settings file. Raises ValueError if it is missing or malformed."""
     if path.suffix.lower() not in (".toml", ".json"):
         raise ValueError(f"--config: expected a file .toml or .json, got {path}")
     is_json = path.suffix.lower() == ".json"  # as runs of any version have saved their settings
     with add_error_context("--config: "):
         values = read_json(path) if is_json else read_toml(path)
     with add_error_context(f"--config: {path}: "):
-        return migrate_settings(convert(values, dict[str, Any])) if is_json else values
+        values = migrate_settings(convert(values, dict[str, Any])) if is_json else values
+    settings = {}
+    for key, value in flatten_settings(reveal_data(values, path.parent)).items():
+        name = key.replace("-", "_")
+        if path.name != _RUN_CONFIG_FILE or name not in ("out", "resume"):
+            settings[name] = parse_setting(name, value, f"--config: {path}")
+    return settings

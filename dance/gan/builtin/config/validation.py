@@ -10,7 +10,7 @@ import dance
 from dance.base import slurm
 from dance.base.records import RecordError, convert
 from dance.gan.builtin.config import ALGORITHMS, MODELS, RunConfig, under_torchrun
-from dance.gan.builtin.config.named_settings import describe_problem, setting_types, to_plain_json
+from dance.gan.builtin.config.named_settings import describe_problem, list_settings, setting_types
 from dance.gan.builtin.config.objects import FROM_PYTHON
 from dance.gan.builtin.config.settings import CODECS, PAINTER, REFUSED, USE_ATTACH, Loss, check_choice
 from dance.gan.common.devices import check_device
@@ -86,17 +86,17 @@ def _check_types(config: RunConfig) -> None:
     check_choice("algorithm", config.algorithm, ALGORITHMS)
     if config.loss == FROM_PYTHON:
         raise refusal("loss", "the run's loss was given from Python; pass it again, as RunConfig(loss=...)")
-    values = to_plain_json(config)
+    values = list_settings(config)
     if not isinstance(config.codecs, Mapping):
         raise refusal("codecs", f"expected an object, got {config.codecs!r}")
     for name, hint in setting_types().items():
-        group, _, member = name.rpartition(".")
+        group, _, _ = name.rpartition(".")
         if group == "codecs" or (name == "loss" and config.own_loss()):
             continue
-        if group and not isinstance(values[group], dict):
+        if group and group in values:
             raise refusal(group, f"expected a {type(getattr(RunConfig(), group)).__name__}")
         try:
-            convert((values[group] if group else values).get(member), hint)
+            convert(values.get(name), hint)
         except RecordError as error:
             raise refusal(name, describe_problem(name, error)) from None
 

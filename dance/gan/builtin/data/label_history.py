@@ -20,23 +20,18 @@ def hash_labels(class_names: Sequence[str], labels: Tensor | None) -> str:
     return hash_bytes(repr((class_names, values)).encode())
 
 
-def shorten_digest(digest: str) -> int:
-    """Returns as much of a result of `hash_labels` as fits into an int64."""
-    return int(digest[:15], 16)
-
-
 @dataclass(frozen=True)
 class LabelHistory:
     """The labels in a checkpoint.
 
     Attributes:
         had_labels: None for a new run, or if it is not known.
-        digests: The shortened ones of the D-Nodes' labels.
+        digests: Those of the D-Nodes' labels, from `hash_labels`.
         class_names: Those of a conditional run.
     """
 
     had_labels: bool | None = None
-    digests: frozenset[int] = frozenset()
+    digests: frozenset[str] = frozenset()
     class_names: tuple[str, ...] = ()
 
     def spell_as_before(self) -> AbstractContextManager[None]:
@@ -55,7 +50,7 @@ class LabelHistory:
         def is_known(reading: ImageData) -> bool:
             with suppress(ValueError):  # the run's partition does not suit these labels
                 digests = [hash_labels(reading.class_names, labels) for labels in divide(reading)]
-                return not self.digests.isdisjoint(map(shorten_digest, digests))
+                return not self.digests.isdisjoint(digests)
             return False
 
         if not self.digests or is_known(data):

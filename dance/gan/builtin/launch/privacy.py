@@ -5,7 +5,6 @@ A run is refused if it would exceed the limit in a ledger. A standalone run send
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -13,46 +12,27 @@ from pathlib import Path
 from dance.base.write_text import escape_invisible
 from dance.data import ImageData
 from dance.data.sets.sources import list_dataset_names
-from dance.gan.builtin.config import RunConfig, under_torchrun
-from dance.gan.builtin.data.node_data import FOLDERS, Folders, RunData, is_one_node, is_private
+from dance.gan.builtin.config import HUB, RunConfig
+from dance.gan.builtin.data.folders import TEST, Datasets
+from dance.gan.builtin.data.node_data import FOLDERS, RunData, is_one_node, is_private
+from dance.gan.builtin.data.reading import find_rank, locate_folders
 from dance.gan.common.settings import refusal
 from dance.gan.one_shot.private import account
 from dance.gan.one_shot.private.terms import describe_unprotected, params_of
 
 
-def rename_private_data(config: RunConfig, data: ImageData) -> ImageData:
-    """Returns a caller's images, in a private run under a name that no public dataset has."""
-    if not config.is_private:
-        return data
-    return replace(data, name=f"own {data.name}") if data.name in list_dataset_names() else data
-
-
-def check_before_reading(config: RunConfig, node: int, user_data: ImageData | Folders | None = None) -> None:
+def check_before_reading(config: RunConfig, user_data: ImageData | Datasets | None) -> None:
     """Raises DanceError if a node with a limit is to run without noise, before it sends even a count."""
-    if config.is_private or config.algorithm == "standalone":
+    if config.is_private:
         return
-    if isinstance(user_data, Folders):
-        sources = [data.source for data in user_data.nodes.values()]
+    if isinstance(user_data, ImageData):
+        account.check([user_data.source], None)
     elif user_data is not None:
-        sources = [user_data.source]
-    else:
-        sources = [_find_source(config, node)]
-    account.check(sources, None)
-
-
-def _find_source(config: RunConfig, node: int) -> Path | None:
-    """Returns the path that a node will read its images from; None for a public dataset or no images."""
-    root = Path(config.data).expanduser()
-    if not root.exists():
-        return None
-    if config.partition != FOLDERS:
-        return None if config.data in list_dataset_names() else root
-    first_node_with_images = config.num_nodes - config.d_nodes
-    if node < first_node_with_images:
-        return None
-    if any(root.glob("node-*")):
-        return root / f"node-{node - first_node_with_images + 1}"
-    return root
+        account.check([data.source for number, data in user_data.items() if number != TEST], None)
+    elif config.partition == FOLDERS:
+        account.check(locate_folders(config).values(), None)
+    elif config.data not in list_dataset_names() and Path(config.data).exists():
+        account.check([Path(config.data)], None)
 
 
 def check_limits(config: RunConfig, data: RunData) -> None:
@@ -101,7 +81,7 @@ def _describe_private_run(config: RunConfig, data: RunData, *, has_test: bool) -
         owners = "node 1 alone; --partition folders gives each node its own"
     yield f"{escape_invisible(config.data)}: private images of {owners}"
     yield describe_unprotected(data.parts[0].shape[1:], data.num_classes)
-    if under_torchrun() and os.environ["RANK"] != "0":
+    if find_rank(config) not in (None, HUB):
         return
     if not has_test:
         yield "no test images: images are drawn, score and FID are not measured"

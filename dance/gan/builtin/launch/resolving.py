@@ -12,12 +12,8 @@ from typing import NamedTuple
 
 from dance.errors import UnavailableError
 from dance.gan.builtin.config import RunConfig
-from dance.gan.builtin.config.defaults import (
-    NETWORK_SETTINGS,
-    non_default_settings,
-    with_learning_rates,
-    with_model_defaults,
-)
+from dance.gan.builtin.config.defaults import NETWORK_SETTINGS, with_learning_rates, with_model_defaults
+from dance.gan.builtin.config.named_settings import apply_settings, list_given
 from dance.gan.builtin.config.settings import CODECS, IGNORED, OWN_SETTINGS, PAINTER, PAINTER_SIDES, Algorithm
 from dance.gan.builtin.config.validation import find_unsupported_by_painter, list_refused_settings
 from dance.gan.builtin.launch.resuming import load_resumed_config, resolve_auto_resume
@@ -146,13 +142,13 @@ def _choose_model_and_algorithm(
         lines.insert(0, reason)
         # Previews give pictures and scores during training. A painter is sent only once, so it has none.
         if algorithm == _DEFAULT_ALGORITHM and "experts.previews" not in named and not new_config.paints:
-            new_config = replace(new_config, experts=replace(new_config.experts, previews=True))
+            new_config = apply_settings(new_config, {"experts.previews": True})
     return with_learning_rates(new_config), "\n".join(lines)
 
 
 def _should_use_gaussians(config: RunConfig, named: Collection[str], images: Images) -> bool:
     """Returns whether the images are small, grey and enough, and no setting asks for anything else."""
-    user_settings = {*named, *non_default_settings(config)}
+    user_settings = list_given(config, named).keys()
     if user_settings & {*NETWORK_SETTINGS, "algorithm", "epsilon"}:
         return False
     if _find_conflicts("gaussians", config, named):
@@ -181,7 +177,7 @@ def _choose_model(
     """Selects the painter for photographs, and mirrors those in colour. Also returns lines that say so."""
     if "model" in IGNORED.get(config.algorithm, ()) or config.epsilon is not None:
         return config, []
-    user_settings = {*named, *non_default_settings(config)}
+    user_settings = list_given(config, named).keys()
     are_photographs = _flags_imply_photographs(config)
     channels: int | None = config.image_channels
     if images is not None:
@@ -229,7 +225,7 @@ def _choose_algorithm(config: RunConfig, named: Collection[str]) -> tuple[Algori
 
 def _find_conflicts(algorithm: Algorithm, config: RunConfig, named: Collection[str]) -> list[str]:
     """Returns the user's flags that do not fit an algorithm."""
-    changed_settings = non_default_settings(config)
+    changed_settings = list_given(config)
     user_settings = sorted({*named, *changed_settings})
     flags = [format_flag(name) for name in user_settings if _belongs_to_other_algorithm(name, algorithm)]
 
@@ -260,7 +256,7 @@ def _belongs_to_other_algorithm(name: str, algorithm: Algorithm) -> bool:
 
 def list_ineffective_settings(config: RunConfig, among: Collection[str] | None = None) -> Iterator[str]:
     """Yields a warning for each changed setting that has no effect. `among` limits the settings to check."""
-    for name in non_default_settings(config):
+    for name in list_given(config):
         if among is not None and name not in among:
             continue
         flag = format_flag(name)

@@ -6,15 +6,13 @@ import os
 from collections.abc import Collection
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 from dance.base.read_text import read_json
 from dance.data.sets.sources import list_dataset_names
 from dance.errors import DanceError
 from dance.gan.builtin.config import AUTO, HUB, RunConfig, under_torchrun
 from dance.gan.builtin.config.data_paths import reveal_data
-from dance.gan.builtin.config.defaults import non_default_settings
-from dance.gan.builtin.config.named_settings import flatten_settings
+from dance.gan.builtin.config.named_settings import apply_settings, list_given, list_settings
 from dance.gan.builtin.config.settings import OUTPUT_AND_BUDGET_FIELDS
 from dance.gan.builtin.data.node_data import is_one_node
 from dance.gan.builtin.migration import migrate_run
@@ -105,7 +103,17 @@ def load_resumed_config(config: RunConfig, named: Collection[str] = ()) -> RunCo
     else:
         saved_config = checkpoint.config_of(round_folder, checkpoint.load(round_folder, HUB))
 
-    changes = _collect_changes(config, saved_config, named, config_path)
+    changes = list_given(config, named)
+    if is_one_node(saved_config):  # The run took one node, whatever was given.
+        changes.pop("d_nodes", None)
+    saved_settings = list_settings(saved_config)
+    for name, value in list_settings(config).items():
+        is_changed = name in changes and value != saved_settings.get(name)
+        if is_changed and not _may_change(name, config, saved_config):
+            raise ValueError(
+                f"resume: {name} is {saved_settings.get(name)!r} in {config_path}, got {value!r}; "
+                "drop that flag, or start a new run without --resume"
+            )
     if not named and checkpoint.round_of(round_folder) >= saved_config.rounds:
         changes["rounds"] = config.rounds
     if under_torchrun() and not config.simulate and saved_config.is_resizable:
@@ -113,7 +121,7 @@ def load_resumed_config(config: RunConfig, named: Collection[str] = ()) -> RunCo
     if config.folder.resolve() != folder.resolve():
         _branch_run(folder, config.folder)
     changes |= dict.fromkeys(("resume", "out"), str(config.folder))
-    return replace(saved_config, device=config.device, **changes | config.objects())
+    return apply_settings(saved_config, changes | {"device": config.device})
 
 
 def _branch_run(source: Path, target: Path) -> None:
@@ -121,27 +129,6 @@ def _branch_run(source: Path, target: Path) -> None:
     copy_run(source, target)
     if checkpoint.latest(target, HUB) is None or _read_run_id(target) != _read_run_id(source):
         raise ValueError(f"resume: {target} has other files than a copy of {source}; choose another --out")
-
-
-def _collect_changes(
-    config: RunConfig, saved_config: RunConfig, named: Collection[str], config_path: Path
-) -> dict[str, Any]:
-    """Returns the given settings that differ from the saved ones. Raises ValueError if one must not."""
-    given_names = {*named, *non_default_settings(config)}
-    saved_settings = flatten_settings(saved_config.to_json())
-    changes = {}
-    for name, value in flatten_settings(config.to_json()).items():
-        if name not in given_names or value == saved_settings.get(name):
-            continue
-        if name == "d_nodes" and is_one_node(saved_config):  # The run took one node, whatever was given.
-            continue
-        if not _may_change(name, config, saved_config):
-            raise ValueError(
-                f"resume: {name} is {saved_settings.get(name)!r} in {config_path}, got {value!r}; "
-                "drop that flag, or start a new run without --resume"
-            )
-        changes[name] = getattr(config, name)
-    return changes
 
 
 def _may_change(name: str, config: RunConfig, saved_config: RunConfig) -> bool:

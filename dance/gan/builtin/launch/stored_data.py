@@ -3,42 +3,36 @@
 from __future__ import annotations
 
 import json
-import os
 from contextlib import suppress
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
-import torch
-
 from dance.base.files import write_file
 from dance.base.store import hash_bytes
-from dance.distributed.groups.settings_check import Gather
 from dance.errors import DanceError
 from dance.gan.builtin.config import RunConfig
-from dance.gan.builtin.data.description import describe_images
-from dance.gan.builtin.data.label_history import LabelHistory, hash_labels, shorten_digest
+from dance.gan.builtin.data.folders import Gather, gather_alone
+from dance.gan.builtin.data.label_history import NEW_RUN, LabelHistory, hash_labels
+from dance.gan.builtin.data.node_data import describe_images
+from dance.gan.builtin.data.reading import find_rank
 from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.process import say
 from dance.gan.builtin.session import Session
 
 
-def recall_labels(config: RunConfig, run_id: str, gather: Gather | None = None) -> LabelHistory:
-    """Returns what a resumed run knows of its labels. If each node is a process, all pass ``gather``."""
-    nodes = range(config.num_nodes) if gather is None else [int(os.environ["RANK"])]
-    records = [_read_record(config, run_id, node) for node in nodes] if config.resume else [{}]
-    digests = {record["labels"] for record in records if "labels" in record}
+def recall_labels(config: RunConfig, run_id: str, gather: Gather = gather_alone) -> LabelHistory:
+    """Returns what a resumed run knows of its labels."""
+    if config.resume is None:
+        return NEW_RUN
+    rank = find_rank(config)
+    records = [_read_record(config, run_id, node) for node in range(config.num_nodes) if rank in (None, node)]
+    digests = set(chain.from_iterable(gather([record["labels"] for record in records if "labels" in record])))
     no_labels = hash_labels((), None)
-    has_labels = config.resume is not None and config.conditional
-    findings = [has_labels or bool(digests - {no_labels}), no_labels in digests]
-    short_digests = {shorten_digest(digest) for digest in digests - {no_labels}}
-    if gather is not None:
-        rows = gather(torch.tensor([*findings, max(short_digests, default=0)], dtype=torch.int64))
-        findings = rows[:, :-1].any(0).tolist()
-        short_digests = set(rows[:, -1].tolist()) - {0}
-    some_had_labels, some_had_none = findings
-    had_labels = None if some_had_labels == some_had_none else some_had_labels
+    some_had_labels = config.conditional or bool(digests - {no_labels})
+    had_labels = None if some_had_labels == (no_labels in digests) else some_had_labels
     class_names = records[0].get("images", {}).get("class_names", ())
-    return LabelHistory(had_labels, frozenset(short_digests), tuple(class_names))
+    return LabelHistory(had_labels, frozenset(digests - {no_labels}), tuple(class_names))
 
 
 def record_data(session: Session) -> None:

@@ -16,8 +16,7 @@ from dance.data.common.images import format_shape
 from dance.errors import DanceError, NonFiniteError
 from dance.gan.builtin.config import HUB, RunConfig
 from dance.gan.builtin.config.data_paths import hide_data
-from dance.gan.builtin.data.description import describe_images
-from dance.gan.builtin.data.node_data import RunData
+from dance.gan.builtin.data.node_data import RunData, describe_images
 from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.output.commands import resume_command
 from dance.gan.builtin.output.finished import FinishedGenerator

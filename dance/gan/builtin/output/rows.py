@@ -11,7 +11,6 @@ from statistics import fmean
 from typing import Any, Protocol, TypedDict
 
 from dance.base.files import write_atomic
-from dance.base.write_text import format_bytes
 from dance.distributed.exchange import Count, Meters, Traffic
 from dance.gan.builtin.config import HUB, RunConfig
 from dance.gan.builtin.output.commands import RUN
@@ -157,7 +156,7 @@ def scores(evaluation: Evaluation, raw_evaluation: Evaluation, fid_real: float |
 
 
 def write_sent(rows: Sequence[Row], config: RunConfig) -> None:
-    """Writes sent.json for all nodes, or sent-NODE.json for one. A site of its own also prints that."""
+    """Writes sent.json for all nodes, or sent-NODE.json for one. A site of its own names the file."""
     records = {
         row["node"]: {
             kind: {**entry, "codec": row["codecs"].get(kind, "none"), "content": _CONTENTS.get(kind, kind)}
@@ -169,17 +168,4 @@ def write_sent(rows: Sequence[Row], config: RunConfig) -> None:
     name = "sent.json" if has_all_nodes else f"sent-{rows[0]['node']}.json"
     write_atomic(config.folder / name, (json.dumps(records, indent=2) + "\n").encode())
     if not has_all_nodes and RUN not in os.environ:
-        say(_describe_traffic(rows[0]))
-
-
-def _describe_traffic(row: Row) -> str:
-    """Returns a line such as "node 2 sent 3.1 MB in 40 messages: changes of its discriminator 3 MB, ..."."""
-    if not row["sent"]:
-        return f"node {row['node']} sent nothing"
-    entries = sorted(row["sent"].items(), key=lambda item: -item[1]["bytes"])
-    total = format_bytes(sum(entry["bytes"] for _, entry in entries))
-    num_messages = sum(entry["messages"] for _, entry in entries)
-    parts = ", ".join(
-        f"{_CONTENTS.get(kind, kind)} {format_bytes(entry['bytes'])}" for kind, entry in entries
-    )
-    return f"node {row['node']} sent {total} in {num_messages:,} messages: {parts}"
+        say(f"what has left node {rows[0]['node']}: {config.folder / name}")
