@@ -5,15 +5,15 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 from dance.base import site_names
 from dance.base.write_text import escape_invisible, format_bytes, quote_for_shell
-from dance.gan.builtin.config import under_torchrun
+from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.output.collapse import remedy
+from dance.gan.builtin.output.commands import resume_command
 
 # A class counts as generated if a classifier assigns it more than this share of the samples.
 _MIN_CLASS_SHARE = 0.02
@@ -119,12 +119,5 @@ def _describe_adaptive_layout(summary: Mapping[str, Any]) -> str:
 
 
 def _print_resume_command(folder: Path) -> None:
-    """Prints how to resume. Under `--invitation` only the hub, which is rank 0, names the folder."""
-    flag = f"--resume {quote_for_shell(folder)}"
-    if site_names.is_invited():
-        command = f"the same command with {flag}" if os.environ["RANK"] == "0" else "the same command"
-    elif under_torchrun():
-        command = f"every machine's command with {flag}"
-    else:
-        command = f"dance train {flag}"
+    command = resume_command(RunConfig(out=str(folder))).replace("`", "")
     print(escape_invisible(f"  resume    {command}"))

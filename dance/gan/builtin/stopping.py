@@ -1,7 +1,7 @@
 """Turns signals into a request to stop, which the training loop obeys after its round.
 
-Only the start and slow work, such as an evaluation, are interrupted at once. The grace period is the time
-after a signal for which slow work may go on, before the signal's sender would kill the process.
+The start and slow work, such as an evaluation, are interrupted at once. No slow work begins after a request,
+because the signal's sender may soon kill the process.
 """
 
 from __future__ import annotations
@@ -17,14 +17,11 @@ import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 
-from dance.base.launch import EXIT_INTERRUPTED, STOP_SIGNALS, is_orphaned, set_signal_handlers
+from dance.base.launch import EXIT_INTERRUPTED, STOP_SIGNALS, set_signal_handlers
 from dance.base.transcript import mute
 
 # A second Ctrl-C this long after the first aborts at once; an earlier one counts as a forwarded duplicate.
 _SECOND_CTRL_C_S = 2.0
-# Docker kills 10 s after SIGTERM, torchrun 30 s after it has passed a signal on.
-_GRACE_S = 8.0
-_TORCHRUN_GRACE_S = 25.0
 # A main thread that waits in C++ handles no signal; its process ends this long after one.
 _FORCED_EXIT_S = 3.0
 _POLL_S = 0.5
@@ -52,7 +49,6 @@ class Stop:
         self._has_begun = False
         self._is_aborted = False
         self._first_signal_s: float | None = None
-        self._grace_deadline_s = math.inf
         self._is_closed = False
         self._is_main_thread = threading.current_thread() is threading.main_thread()
         handlers: dict[int, object] = dict.fromkeys(STOP_SIGNALS, self._handle_stop_signal)
@@ -100,18 +96,11 @@ class Stop:
 
     @contextmanager
     def allow_interruption(self) -> Iterator[None]:
-        """Raises KeyboardInterrupt in the block at a new request, or when an earlier one's grace ends."""
-        remaining_s = self._grace_deadline_s - time.monotonic()
-        if remaining_s <= 0 or self._is_aborted:
-            raise KeyboardInterrupt
-        timer = threading.Timer(min(remaining_s, threading.TIMEOUT_MAX), self._interrupt_main_thread)
-        timer.daemon = True
-        try:
-            with self._enter_phase(_Phase.INTERRUPTIBLE):
-                timer.start()
-                yield
-        finally:
-            timer.cancel()
+        """Raises KeyboardInterrupt in the block at a request, or instead of it after an earlier one."""
+        with self._enter_phase(_Phase.INTERRUPTIBLE):
+            if self.is_requested:
+                raise KeyboardInterrupt
+            yield
 
     @contextmanager
     def _enter_phase(self, phase: _Phase) -> Iterator[None]:
@@ -125,7 +114,6 @@ class Stop:
     def _handle_stop_signal(self, number: int, _: object) -> None:
         now_s = time.monotonic()
         self.is_requested = True
-        self._grace_deadline_s = min(self._grace_deadline_s, now_s + _choose_grace_s(number))
         if number != signal.SIGINT:
             mute()  # The terminal may have been closed.
         if self._first_signal_s is None:
@@ -160,9 +148,3 @@ class Stop:
                             exit_s = min(exit_s, now_s + _FORCED_EXIT_S)
                 if time.monotonic() > exit_s and self._phase is not _Phase.SAVING and not self._is_closed:
                     os._exit(EXIT_INTERRUPTED)
-
-
-def _choose_grace_s(number: int) -> float:
-    if number != signal.SIGINT:
-        return 0.0 if is_orphaned() else _GRACE_S
-    return _TORCHRUN_GRACE_S if "TORCHELASTIC_RUN_ID" in os.environ else math.inf

@@ -22,6 +22,8 @@ from dance.errors import DanceError, NonFiniteError
 from dance.gan import RunConfig, run
 from dance.gan.attached.saving.checkpoint_files import CheckpointFiles
 from dance.gan.builtin.output import checkpoint
+from dance.gan.builtin.output.reports import Output
+from dance.gan.builtin.run import train
 from dance.gan.scores.evaluator import Evaluation, Evaluator
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
@@ -85,6 +87,25 @@ def test_a_signal_in_an_evaluation_breaks_it_off_and_loses_nothing(
     run(replace(TINY, out=str(tmp_path / "whole")))
     assert_equal_states(tmp_path / "stopped", tmp_path / "whole")
     assert metrics(tmp_path / "stopped")[-1]["fid"] == metrics(tmp_path / "whole")[-1]["fid"]
+
+
+def test_a_stopped_run_saves_without_evaluating_and_a_resume_does_that(tmp_path: Path) -> None:
+    config = replace(TINY, rounds=4, out=str(tmp_path))
+    with pytest.MonkeyPatch.context() as patched:
+        advance = Output.advance
+
+        def stop_in_last_round(self: Output, rounds_done: int) -> None:
+            advance(self, rounds_done)
+            if rounds_done == 4:
+                signal.raise_signal(signal.SIGINT)
+
+        patched.setattr(Output, "advance", stop_in_last_round)
+        stopped = train(config)
+    assert (stopped.interrupted, stopped.rounds, stopped.fid) == (True, 4, None)
+    assert (tmp_path / "samples.png").exists()
+    resumed = train(RunConfig(resume=str(tmp_path)), named=["resume"])
+    assert (resumed.interrupted, resumed.rounds) == (False, 4)
+    assert resumed.fid == train(replace(config, out=str(tmp_path / "whole"))).fid
 
 
 def test_a_kill_in_an_evaluation_finds_checkpoint_and_pictures_written(

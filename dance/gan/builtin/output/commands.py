@@ -9,9 +9,10 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+from dance.base.site_names import is_invited
 from dance.base.write_text import quote_for_shell
 from dance.data.sets.sources import list_dataset_names
-from dance.gan.builtin.config import RunConfig, under_torchrun
+from dance.gan.builtin.config import HUB, RunConfig, under_torchrun
 from dance.gan.builtin.models.custom import is_process_local
 
 RUN = "DANCE_RUN"  # the environment variable in which a launcher gives the run's name
@@ -20,6 +21,8 @@ RUN = "DANCE_RUN"  # the environment variable in which a launcher gives the run'
 def resume_command(config: RunConfig) -> str:
     """Returns how to resume a run, to follow "resume with"."""
     flag = f"--resume {quote_for_shell(config.folder)}"
+    if is_invited():  # Only the hub names the folder.
+        return f"the same command and `{flag}`" if os.environ["RANK"] == str(HUB) else "the same command"
     if under_torchrun() and not config.simulate and RUN not in os.environ:
         return f"every machine's command and `{flag}`"
     has_own_data = config.data not in list_dataset_names() and not Path(config.data).exists()
