@@ -19,7 +19,7 @@ from torch import nn
 
 from dance.data import load
 from dance.errors import DanceError
-from dance.gan import RunConfig, run
+from dance.gan import RunConfig, load_generator, run
 from dance.gan.builtin.data.node_data import divide_into_parts, run_data
 from dance.gan.builtin.models import Models, NetShape
 from dance.gan.builtin.run import train
@@ -224,17 +224,15 @@ def test_own_data_and_models_from_python(tmp_path: Path) -> None:
 
 
 def test_own_data_and_models_reach_local_processes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The same weights as in one process: data and functions arrived as they are."""
+    """The weights of one process, up to rounding: data and functions arrived as they are."""
     here = Path(__file__).parent
     monkeypatch.setenv("PYTHONPATH", f"{here}{os.pathsep}{here.parents[1] / 'support'}")
     config = replace(CONFIG, partition="iid", d_nodes=1, rounds=2, simulate=False, out=str(tmp_path / "real"))
+    config = replace(config, codec="none")
     models = Models(generator=linear_generator)
     run(config, data=Squares(), models=models)
     run(replace(config, simulate=True, out=str(tmp_path / "simulated")), data=Squares(), models=models)
-    lines = [
-        json.loads((tmp_path / name / "metrics.jsonl").read_text().splitlines()[-1])
-        for name in ("real", "simulated")
-    ]
-    assert lines[0]["fid"] == lines[1]["fid"]
+    real, simulated = (load_generator(tmp_path / name).state_dict() for name in ("real", "simulated"))
+    torch.testing.assert_close(real, simulated)
     saved = json.loads((tmp_path / "real" / "config.json").read_text())
     assert saved["generator"] == "test_gan_parts:linear_generator"

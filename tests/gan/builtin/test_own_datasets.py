@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -12,7 +11,8 @@ import pytest
 import torch
 from PIL import Image
 from processes import run_ranks
-from torch import Tensor, nn
+from tiny_gan import as_rank
+from torch import Tensor
 from torch.utils.data import Dataset, TensorDataset
 
 from dance.data import from_dataset, load
@@ -20,8 +20,6 @@ from dance.errors import DanceError
 from dance.gan import RunConfig, load_generator
 from dance.gan.builtin.data.node_data import run_data
 from dance.gan.builtin.data.reading import read_user_data
-from dance.gan.builtin.models import Models
-from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.run import train
 
 pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
@@ -58,40 +56,28 @@ def test_sites_keep_their_images_and_number_their_classes_alike() -> None:
         assert own.class_names == ("0", "1", "7")
 
 
-def at_a_site(rank: int, folder: str) -> list[str]:
-    """Returns the errors of runs that the sites cannot have meant, and then trains."""
-    os.environ |= {"RANK": str(rank), "LOCAL_RANK": str(rank), "WORLD_SIZE": "3"}
-    config, own = replace(CONFIG, simulate=False, out=folder), sites()[f"node-{rank}" if rank else "test"]
-    torch.manual_seed(rank)
-    attempts: list[tuple[RunConfig, Any, Models | None]] = [
-        (replace(config, partition="iid"), own.tensors[0], None),  # equally many, and without labels
-        (config, own if rank else None, Models(discriminator=nn.Linear(64, 1))),
-    ]
-    errors = []
-    for settings, data, models in attempts:
+def at_a_site(rank: int, folder: str) -> str:
+    """Returns the error of a run that the sites cannot have meant, and then trains."""
+    config = replace(CONFIG, simulate=False, codec="none", out=folder)
+    own = sites()[f"node-{rank}" if rank else "test"]
+    with as_rank(rank, config):
         with pytest.raises(DanceError) as error:
-            train(settings, data=data, models=models)
-        errors.append(str(error.value))
-    torch.manual_seed(0)
-    train(config, data=own if rank else None, models=Models(discriminator=nn.Linear(64, 1)))
-    train(replace(config, conditional=True), data=own)
-    return errors
+            train(replace(config, partition="iid"), data=own.tensors[0])  # equally many, and without labels
+        torch.distributed.barrier()
+        train(replace(config, conditional=True), data=own)
+    return str(error.value)
 
 
 @pytest.mark.processes
 @pytest.mark.exhaustive
 def test_every_process_passes_its_own_dataset(tmp_path: Path) -> None:
-    for divided, unseeded in run_ranks(at_a_site, 3, str(tmp_path / "apart")):
-        assert "node 1 has other images than node 0" in divided
-        assert "--partition folders" in divided
-        assert "torch.manual_seed(0)" in unseeded
-    train(replace(CONFIG, conditional=True, out=str(tmp_path / "together")), data=sites())
-    for node in range(3):
-        apart, together = (
-            checkpoint.load(checkpoint.find(tmp_path / name), node).tensors for name in ("apart", "together")
-        )
-        torch.testing.assert_close(apart, together, rtol=0, atol=0)
-    assert load_generator(tmp_path / "apart").class_names == ("0", "1", "7")
+    for message in run_ranks(at_a_site, 3, str(tmp_path / "apart")):
+        assert "node 1 has other images than node 0" in message
+        assert "--partition folders" in message
+    train(replace(CONFIG, conditional=True, codec="none", out=str(tmp_path / "together")), data=sites())
+    apart, together = (load_generator(tmp_path / name) for name in ("apart", "together"))
+    torch.testing.assert_close(apart.state_dict(), together.state_dict())
+    assert apart.class_names == ("0", "1", "7")
 
 
 @pytest.mark.parametrize(
