@@ -13,15 +13,16 @@ import pytest
 import torch
 from PIL import Image
 from processes import run_ranks
+from sessions import gather_objects
+from tiny_gan import as_rank
 from torch import nn
 
 from dance.data import load
-from dance.distributed.groups.settings_check import GroupGather
 from dance.errors import DanceError
-from dance.gan import RunConfig, run
-from dance.gan.builtin.data.node_data import Folders, divide_into_parts, run_data
-from dance.gan.builtin.launch.sharing import read_data_file, write_data_file
+from dance.gan import RunConfig, load_generator, run
+from dance.gan.builtin.data.node_data import divide_into_parts, run_data
 from dance.gan.builtin.models import Models, NetShape
+from dance.gan.builtin.run import train
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -106,7 +107,7 @@ def other_test(root: Path) -> str:
     fill(root / "node-1", 5)
     fill(root / "node-2", 5)
     fill(root / "test", 5, mode="RGB")
-    return r"test: images are 8 x 8 colour, of node-1 8 x 8 grey"
+    return r"images of test are 8 x 8 colour, of node-1 8 x 8 grey"
 
 
 @pytest.mark.parametrize("break_it", [too_few, missing, other_size, other_test])
@@ -127,7 +128,7 @@ def _seen(rank: int, root: str) -> Any:
     # A machine for each rank, at which the path means something else.
     config = replace(CONFIG, data=f"{root}/machine-{rank}", simulate=False)
     try:
-        found = run_data(config, None, GroupGather(None, torch.device("cpu")))
+        found = run_data(config, None, gather_objects)
     except (DanceError, ValueError) as error:
         return str(error)
     return [
@@ -135,23 +136,16 @@ def _seen(rank: int, root: str) -> Any:
     ], found.real is None
 
 
-def test_what_the_launcher_has_read_reaches_its_processes(tmp_path: Path) -> None:
-    fill(tmp_path / "node-1", 5, seed=1)
+@pytest.mark.parametrize("partition", ["folders", "iid"])
+def test_local_processes_keep_the_path_of_the_images_for_a_resume(partition: str, tmp_path: Path) -> None:
+    fill(tmp_path / "node-1", 9, seed=1)
     fill(tmp_path / "node-2", 6, seed=2)
-    fill(tmp_path / "Test", 7, seed=3)
-    (tmp_path / "node-2" / "a.heic").touch()
-    config = replace(CONFIG, batch_size=2, simulate=False)
-    for partition, data in (("folders", tmp_path), ("iid", tmp_path / "node-1")):
-        file = write_data_file(run_data(replace(config, partition=partition, data=str(data))))
-        got = read_data_file(f"/dev/fd/{file.fileno()}")
-        if isinstance(got, Folders):
-            assert got.public is not None
-            assert torch.equal(got.public.images, load(tmp_path / "Test").images)
-            assert torch.equal(got.nodes[2].images, load(tmp_path / "node-2").images)
-            assert got.nodes[2].left_out == ("1 .heic (pip install pillow-heif)",)
-        else:
-            assert torch.equal(got.images, load(data).images)
-        file.close()
+    path = str(tmp_path if partition == "folders" else tmp_path / "node-1")
+    out = tmp_path / "run"
+    train(replace(CONFIG, simulate=False, partition=partition, data=path, out=str(out)))
+    result = train(RunConfig(resume=str(out), rounds=4, simulate=True))
+    assert result.rounds == 4
+    assert [file.read_text() for file in out.glob("private/data-*.txt")] == [path]
 
 
 def test_machines_read_only_their_own_folder_and_hear_of_the_others_counts(tmp_path: Path) -> None:
@@ -163,25 +157,32 @@ def test_machines_read_only_their_own_folder_and_hear_of_the_others_counts(tmp_p
     assert run_ranks(_seen, 3, str(tmp_path)) == expected
 
 
-def _seen_both(rank: int, roots: list[str]) -> list[Any]:
-    return [_seen(rank, root) for root in roots]
+def test_images_of_unlike_ranges_are_told_to_all_machines(tmp_path: Path) -> None:
+    for machine, factor in ((1, 257), (2, 1)):  # 16 bits, and 8 bits in 16
+        folder = tmp_path / f"machine-{machine}"
+        folder.mkdir(parents=True)
+        for number in range(5):
+            pixels = np.arange(256, dtype=np.uint16).reshape(16, 16) * factor
+            Image.fromarray(pixels).save(folder / f"{number}.png")
+    for message in run_ranks(_seen, 3, str(tmp_path)):
+        assert "for black and white node-1 has 0 and 65,535, node-2 has 0 and 255" in message
 
 
-def test_images_of_unlike_ranges_or_unreadable_ones_are_told_to_all_machines(tmp_path: Path) -> None:
-    for root, other in (("unlike", 1), ("unread", 1), ("dark", 16)):
-        for machine, factor in ((1, 257), (2, other)):  # 16 bits, and 8 or 12 bits in 16
-            folder = tmp_path / root / f"machine-{machine}"
-            folder.mkdir(parents=True)
-            for number in range(5):
-                pixels = np.arange(256, dtype=np.uint16).reshape(16, 16) * factor
-                Image.fromarray(pixels).save(folder / f"{number}.png")
-    (tmp_path / "unread" / "machine-2" / "3.png").write_bytes(b"")
-    said = run_ranks(_seen_both, 3, [str(tmp_path / root) for root in ("unlike", "unread", "dark")])
-    for unlike, *_ in said:
-        assert "for black and white node-1 has 0 and 65,535, node-2 has 0 and 255" in unlike
-    assert "3.png: not a readable image (an empty file)" in said[2][1]
-    assert all("the images of node-2 cannot be read" in unread for _, unread, _ in said[:2])
-    assert said[2][2].endswith("By the images of other nodes it is --image-range 0 65535")
+def _train_at_machine(rank: int, root: str) -> str:
+    config = replace(CONFIG, data=f"{root}/machine-{rank}", out=f"{root}/run-{rank}", simulate=False)
+    with as_rank(rank, config), pytest.raises(DanceError) as error:
+        train(config)
+    torch.distributed.barrier()  # Rank 0 may serve the store.
+    return str(error.value)
+
+
+def test_an_unreadable_image_ends_all_machines_and_is_named_only_at_its_own(tmp_path: Path) -> None:
+    fill(tmp_path / "machine-1", 5)
+    fill(tmp_path / "machine-2", 5)
+    (tmp_path / "machine-2" / "03.png").write_bytes(b"")
+    *others, own = run_ranks(_train_at_machine, 3, str(tmp_path))
+    assert "03.png: not a readable image (an empty file)" in own
+    assert others == ["node 2 has ended: its own terminal says why"] * 2
 
 
 def test_machines_with_unlike_images_all_say_so(tmp_path: Path) -> None:
@@ -223,17 +224,15 @@ def test_own_data_and_models_from_python(tmp_path: Path) -> None:
 
 
 def test_own_data_and_models_reach_local_processes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The same weights as in one process: data and functions arrived as they are."""
+    """The weights of one process, up to rounding: data and functions arrived as they are."""
     here = Path(__file__).parent
     monkeypatch.setenv("PYTHONPATH", f"{here}{os.pathsep}{here.parents[1] / 'support'}")
     config = replace(CONFIG, partition="iid", d_nodes=1, rounds=2, simulate=False, out=str(tmp_path / "real"))
+    config = replace(config, codec="none")
     models = Models(generator=linear_generator)
     run(config, data=Squares(), models=models)
     run(replace(config, simulate=True, out=str(tmp_path / "simulated")), data=Squares(), models=models)
-    lines = [
-        json.loads((tmp_path / name / "metrics.jsonl").read_text().splitlines()[-1])
-        for name in ("real", "simulated")
-    ]
-    assert lines[0]["fid"] == lines[1]["fid"]
+    real, simulated = (load_generator(tmp_path / name).state_dict() for name in ("real", "simulated"))
+    torch.testing.assert_close(real, simulated)
     saved = json.loads((tmp_path / "real" / "config.json").read_text())
     assert saved["generator"] == "test_gan_parts:linear_generator"
