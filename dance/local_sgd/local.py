@@ -544,7 +544,9 @@ class LocalSGD(HasRankState):
 
         Raises:
             ValueError: With nothing changed, for other parameters, for residuals of another rank or world
-                size (see `reshard`), and for residuals without feedback.
+                size (see `reshard`), and for residuals without feedback. Also for a full state that was saved
+                without `sync`, if the module has another rank's weights; the first step raises that if you
+                load the module afterwards.
         """
         if self._replica is None:
             snapshot.load(self._rounds, state)

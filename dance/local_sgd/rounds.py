@@ -7,9 +7,11 @@ the ranks compare their models (`realign`).
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import TypedDict
+
+import torch
 
 from dance.codecs import Codec
 from dance.codecs import codec as to_codec
@@ -37,18 +39,30 @@ class Progress(TypedDict, total=False):
     learning: TunerState  # only with ``every="auto"``
 
 
+def check_own_weights(weights: Iterable[torch.Tensor], foreign_digests: Sequence[set[int]]) -> None:
+    """Raises ValueError if a rank is about to resume from the ``weights`` that another one has saved."""
+    if foreign_digests and set(map(digest, weights)) in foreign_digests:
+        raise ValueError(
+            "local_sgd: this rank has loaded another rank's model, but the state was saved while their "
+            "models differed; save each rank's model, or call sync() before you save one. To continue "
+            "without what this rank had learned, load only the model, before you make LocalSGD"
+        )
+
+
 class Rounds:
     """Runs rounds with fixed settings. To change them, a subclass extends `send`, `on_applied` and `realign`.
 
     Attributes:
         has_stepped: Whether a step has followed the constructor, or the loading of a snapshot.
         saved_digests: Until that step, the digests of the weights with which the snapshot was saved.
+        foreign_digests: Likewise those of other ranks' different weights, if it was a full state.
         pending: The delayed message that is not applied yet.
         before_average: Is called before all parameters are sent without a delay.
         after_round: Is called when the last message of a round was applied.
     """
 
     before_average: Callable[[], None] | None = None
+    foreign_digests: Sequence[set[int]] = ()
 
     def __init__(self, schedule: Schedule, shared: SharedModel) -> None:
         self.schedule = schedule
@@ -127,6 +141,7 @@ class Rounds:
         saved_digests = self.saved_digests
         self.saved_digests = None
         if saved_digests is not None:  # the weights of the snapshot need no agreement
+            check_own_weights(model.loaded.values(), self.foreign_digests)
             for name, weight in list(model.loaded.items()):
                 if name not in saved_digests or saved_digests[name] == digest(weight):
                     del model.loaded[name]

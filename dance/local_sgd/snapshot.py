@@ -21,7 +21,7 @@ from dance.distributed.groups.model_tensors import digest, get_real_values
 from dance.local_sgd.message_state import MessageState, load_message, save_message
 from dance.local_sgd.migration import convert_message, convert_snapshot
 from dance.local_sgd.model import Tensors, TrackedModel, strip_wrappers
-from dance.local_sgd.rounds import Progress, Rounds
+from dance.local_sgd.rounds import Progress, Rounds, check_own_weights
 from dance.local_sgd.shared_model import SharedModel
 from dance.local_sgd.swaps import SwapState
 from dance.local_sgd.vectors import clone_tensors, copy_tensors
@@ -121,6 +121,9 @@ def load(rounds: Rounds, state_dict: Mapping[str, Any]) -> None:
     state = _select_rank(state_dict, rank, world, rounds.schedule.every)
     state, trained_params = _match_parameters(state, model)
     _check_options(state, shared)
+    # With members, the first step gives all nodes the newest model of any.
+    foreign_digests = [] if shared.options.has_members else _list_foreign_digests(state_dict, state)
+    check_own_weights(map(get_real_values, trained_params.values()), foreign_digests)
     if rounds.pending is not None:
         rounds.pending.wait()  # its residuals must not change any more
     if feedback is not None and state["feedback"] is not None:
@@ -142,7 +145,22 @@ def load(rounds: Rounds, state_dict: Mapping[str, Any]) -> None:
     model.is_replaced = state.get("replaced", False)
     rounds.swaps.load_state_dict(state["weights"].get("swap"))
     rounds.saved_digests = state["weights"]["digests"]  # the program may load the model until its next step
+    rounds.foreign_digests = foreign_digests
     rounds.has_stepped = False
+
+
+def _list_foreign_digests(state_dict: Mapping[str, Any], own_state: _Snapshot) -> list[set[int]]:
+    """Returns the digests of those ranks' weights in a full state that differ from this rank's."""
+    own_digests = set(own_state["weights"]["digests"].values())
+    states = state_dict.get("ranks", ())
+    if len(states) != own_state["world"]:  # another number of ranks cannot continue each model anyway
+        return []
+    foreign_digests = []
+    for state in states:
+        digests = set(unwrap_snapshot(state).get("weights", {}).get("digests", {}).values())
+        if digests and own_digests and digests != own_digests:
+            foreign_digests.append(digests)
+    return foreign_digests
 
 
 def load_if_outdated(rounds: Rounds, state_dict: Mapping[str, Any]) -> bool:

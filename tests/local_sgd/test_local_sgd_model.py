@@ -153,6 +153,27 @@ def resumed(rank: int, how: str) -> None:
     local.sync()
 
 
+def resumed_from_full_state(rank: int, how: str) -> list[bytes] | str:
+    """Returns the ends of an unbroken and a resumed run, or the refusal of this rank."""
+    model, again = Net(), Net()
+    local, other = (LocalSGD(each, every=4) for each in (model, again))
+    train(model, local, 2)
+    if how == "synced":
+        local.sync()
+    weights, state = [copy.deepcopy(model.state_dict())], local.full_state_dict()
+    if how != "own":
+        dist.broadcast_object_list(weights, 0)
+    loads = [partial(again.load_state_dict, *weights), partial(other.load_state_dict, state)]
+    for call in (*(reversed(loads) if how == "one model later" else loads), partial(train, again, other, 1)):
+        if refusal := told(call):
+            return refusal
+    if how.startswith("one model"):
+        return ""  # rank 0 has its own model
+    train(model, local, 6)
+    train(again, other, 5)
+    return [b"".join(each.tobytes() for each in values(net)) for net in (model, again)]
+
+
 def misused(rank: int, how: str) -> None:
     model = Net()
     if "DDP" in how:
@@ -219,6 +240,7 @@ RESUMES = {
     "other step": ("error local_sgd",) * 2,
     "other start": ("ranks differ in their start",) * 2,
 }
+FULL_RESUMES = ("own", "synced", "one model", "one model later")
 MISUSES = {
     "DDP": "dance.integrations.attach",
     "inside DDP": "dance.integrations.attach",
@@ -235,6 +257,7 @@ def work(rank: int, world: int) -> dict[Any, Any]:
             found[change, name] = changing(rank, change, way)
     found |= {("resume", how): told(partial(resumed, rank, how)) for how in RESUMES}
     found |= {("misuse", how): told(partial(misused, rank, how)) for how in MISUSES}
+    found |= {("full", how): resumed_from_full_state(rank, how) for how in FULL_RESUMES}
     jobs = (unfrozen_and_resumed, loaded_after_the_constructor, replaced_after_the_constructor)
     return found | {job.__name__: job(rank) for job in jobs}
 
@@ -258,6 +281,16 @@ def test_a_wrong_resume_is_noticed_and_a_right_one_is_not(how: str) -> None:
     for answers, words in zip(ran(), RESUMES[how], strict=True):
         assert words in answers["resume", how]
         assert words or not answers["resume", how]
+
+
+@pytest.mark.parametrize("how", FULL_RESUMES)
+def test_a_full_state_resumes_exactly_or_is_refused(how: str) -> None:
+    first, second = (answers["full", how] for answers in ran())
+    if how.startswith("one model"):
+        assert first == ""
+        assert "another rank's model" in second
+    else:
+        assert all(unbroken == resumed for unbroken, resumed in (first, second))
 
 
 @pytest.mark.parametrize("how", MISUSES)
