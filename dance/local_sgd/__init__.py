@@ -25,7 +25,7 @@ These modules serve the ones above:
     arguments, loops              the checks of the arguments, and the loop that they select
     message, routine, two_level   one all-reduce, its speculative start on NCCL, and its path between sites
     vectors, outer, low_rank      spans of tensors, the outer step, and updates as two factors
-    probes, ignored               changes of frozen weights, and those that DDP ignores
+    probes, ignored               changes outside of training, and the tensors that DDP ignores
     model_buffers, classifier     the mean of buffers, and the fit of a last layer to all ranks' examples
     shards, sites                 models that are sharded or wrapped in DDP within a site
     tuner, choice, limits         the measurements, choices and limits of ``every="auto"``

@@ -27,7 +27,6 @@ from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.groups.model_tensors import Parameters
 from dance.distributed.groups.settings_check import describe_codec
 from dance.distributed.members import Members
-from dance.distributed.recovery import Recovery
 from dance.distributed.transports.hierarchy import GroupLike, parse_sites
 from dance.errors import PeerError
 from dance.local_sgd import arguments, pickles, replica, snapshot
@@ -283,7 +282,7 @@ class LocalSGD(HasRankState):
                     model, settings, group, hierarchical=hierarchical
                 )
             else:
-                recovery = self._enter(members, model, settings, min_nodes=min_nodes, wait_s=wait_s)
+                recovery = replica.enter(members, model, settings, min_nodes=min_nodes, wait_s=wait_s)
                 placement = Placement(model=model, group=recovery.roster.group.message_group)
                 check_shards(model, placement.group)
             model.record_full_agreement()  # frozen parameters and buffers are sent only if they change later
@@ -312,18 +311,6 @@ class LocalSGD(HasRankState):
             recovery.attach(self._replica)
         if scale_lr:
             self._scale = self._make_rate_scale(optimizers, site_shares_model=site_shares_model)
-
-    def _enter(
-        self,
-        members: Members,
-        model: TrackedModel,
-        settings: Mapping[str, object],
-        *,
-        min_nodes: int,
-        wait_s: float,
-    ) -> Recovery:
-        """Waits for the first group of nodes; a subclass may have one already."""
-        return replica.enter(members, model, settings, min_nodes=min_nodes, wait_s=wait_s)
 
     def _make_rate_scale(
         self, optimizers: Sequence[torch.optim.Optimizer], *, site_shares_model: bool

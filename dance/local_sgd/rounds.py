@@ -57,11 +57,9 @@ class Rounds:
         saved_digests: Until that step, the digests of the weights with which the snapshot was saved.
         foreign_digests: Likewise those of other ranks' different weights, if it was a full state.
         pending: The delayed message that is not applied yet.
-        before_average: Is called before all parameters are sent without a delay.
         after_round: Is called when the last message of a round was applied.
     """
 
-    before_average: Callable[[], None] | None = None
     foreign_digests: Sequence[set[int]] = ()
 
     def __init__(self, schedule: Schedule, shared: SharedModel) -> None:
@@ -151,8 +149,6 @@ class Rounds:
     def average(self, codec: Codec | None = None) -> None:
         """Sends the whole model, with ``codec`` if one is given, waits for it and ends the round."""
         self.receive()
-        if self.before_average is not None:
-            self.before_average()
         shared = self.shared
         with shared.model.inference_mode():
             message = self.send(shared.spans(), buffers=True, codec=codec)

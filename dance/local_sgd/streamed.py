@@ -6,6 +6,9 @@ adds and stores the vectors span by span. Uncompressed vectors are sent in packe
 `DeviceCall` runs both stages. If earlier messages predict this one, it is sent without waiting for the notes,
 and is rolled back if they differ.
 
+The ordinary all-reduce would need the pseudo-gradients in memory, and could not fuse their subtraction and
+the outer step with the codec. In slices, each of them would also wait for a round trip.
+
 If the ranks form sites, each lane carries part of the message. In a star network rank 0 adds up everything.
 """
 
