@@ -74,6 +74,10 @@ def run_loop(rank, entrance, kind=list, own_loop=False, victim=None, resumes=Fal
         optimizer.zero_grad()
     own_batches.close()
     model.eval()
+    if entrance.endswith("from_env"):  # each node has all examples, so a sum must not reach the others
+        total = sum(batch["labels"].sum() for batch in held_out)
+        dist.all_reduce(total)
+        assert (total, dist.get_rank(), dist.get_world_size()) == (sum(range(7)), 0, 1)
     found = {"seen": net.seen[True], "labels": read_labels(accelerator, held_out), "weights": weights(net)}
     accelerator.save_state("saved")
     accelerator.wait_for_everyone()

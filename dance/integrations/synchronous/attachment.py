@@ -42,13 +42,13 @@ class SynchronousAttachment(Attachment):
     each machine, so give each its own folder.
 
     With `dance.integrations.attach` and ``Members.from_env()``, each process is a node, whose trainer is a
-    single process; its ``process_index`` is the node's number. This also takes streams, different data at
-    each node, and ``min_nodes``. Give a Trainer ``max_steps``, and use none of its collectives before
-    ``attach``. The nodes that are present divide each epoch in the order of ``data_seed``, but a node with
-    data of its own continues where it stopped. Each evaluates the whole evaluation set, and logs its own
-    loss. Each reads the whole of a stream, and the run waits while a returning node reads up to its position.
-    With too few nodes a Trainer saves, waits ``wait_s`` for more, and raises PeerError; under Accelerate,
-    pass ``save``.
+    single process. It is rank 0 of a default group without others, so tell the nodes apart by the trainer's
+    ``process_index``, which is the node's number. This also takes streams, different data at each node, and
+    ``min_nodes``. Give a Trainer ``max_steps``, and use none of its collectives before ``attach``. The nodes
+    that are present divide each epoch in the order of ``data_seed``, but a node with data of its own
+    continues where it stopped. Each evaluates the whole evaluation set, and logs its own loss. Each reads the
+    whole of a stream, and the run waits while a returning node reads up to its position. With too few nodes a
+    Trainer saves, waits ``wait_s`` for more, and raises PeerError; under Accelerate, pass ``save``.
 
     Attributes:
         states: Its `dance.synchronous.ElasticRun`; empty until training begins.
