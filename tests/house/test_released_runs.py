@@ -214,8 +214,7 @@ def test_all_workers_and_their_residuals_enter_the_next_mean(run: Path, flag: st
     config = read_json(run / "config.json")
     period = config["acgan"]["sync_period"]
     rounds = config["rounds"] + 1
-    if flag == "--simulate":  # which saves before the mean that ends a run between two others
-        rounds += -rounds % period
+    rounds += -rounds % period  # A run saves before the mean that ends it between two others.
     assert cli.main(["train", "--resume", str(run), "--rounds", str(rounds), *STILL, flag]) == 0
     _, *workers = read_present(run).values()
     torch.testing.assert_close(add_up(workers, read_residuals(run)), expected, rtol=0, atol=1e-6)

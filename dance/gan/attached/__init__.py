@@ -152,7 +152,8 @@ def attach(
             noise these score each sample by itself. In the model parallel layout "all-nodes" concerns only
             the generator.
         without: The rules to turn off: "blending", "label_groups", "drift", "scaled_rates" and "untrained";
-            and "probe", the check whether a synchronous discriminator compares samples. "moments" is off.
+            "probe", the check whether a synchronous discriminator compares samples; and "closing_round", with
+            which "fl-gan" and "gossip-gan" end each epoch. "moments" is off.
         min_nodes: The run saves and raises an error once fewer nodes with data than this are left.
         min_sites: An alias of ``min_nodes``.
         recompute: Rank 0 keeps no activations, and runs the generator again when the

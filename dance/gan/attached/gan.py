@@ -440,6 +440,21 @@ class AttachedGan:
         self._leave_epoch("gan.ask")
         return self._evaluator.ask(question, answer, max_nbytes, self._describe_moment())
 
+    def average_networks(self) -> None:
+        """Ends a run ``without=["closing_round"]`` with a round, unless its last step had one.
+
+        All ranks call it after their last epoch. A resumed run continues from before that round.
+
+        Raises:
+            ValueError: It was called inside the loop.
+
+        Example::
+
+            gan.average_networks()
+        """
+        self._leave_epoch("gan.average_networks")
+        self._loop.average_networks()
+
     def _describe_moment(self) -> Moment:
         role = self._role
         return Moment(

@@ -272,6 +272,16 @@ class Loop:
             self.is_working = False
         self._exit_position = None
 
+    def average_networks(self) -> None:
+        """The last checkpoint gets the script's present state, and then stays as it is."""
+        self._save_script_state()
+        self._end_position = None
+        self.is_working = True
+        try:
+            self._role.average_networks()
+        finally:
+            self.is_working = False
+
     def _get_position(self) -> Position:
         """Returns the position to resume from: where the script has left its loop, or where it is now."""
         if self._exit_position is not None:

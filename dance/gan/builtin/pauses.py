@@ -120,15 +120,31 @@ class Pauses:
     def end_epoch(self) -> None:
         """Raises NonFiniteError at rank 0 if the training has diverged."""
         session = self._session
-        row = self._make_row()
-        answers = self._gan.ask(None, lambda _: json.dumps(row), max_nbytes=_MAX_ROW_NBYTES)
-        session.usage.halt()  # Only now have the epoch's last messages arrived.
+        rows = self._collect_rows()
+        if not self._is_served and self._agree_on_completion(rows):
+            session.usage.start()
+            self._gan.average_networks()
+            rows = self._collect_rows()
         self.is_over = self.rounds_done >= self._config.rounds or session.stop.is_requested
         if session.output is not None:
-            rows = [convert(json.loads(text) | {"node": node}, Row) for node, text in answers.items()]
-            self._report([row, *rows])
+            self._report(rows)
         self._gan.ask(lambda _: self.is_over, self._obey, max_nbytes=_MAX_ROW_NBYTES)
         session.usage.start()
+
+    def _collect_rows(self) -> list[Row]:
+        """Returns this rank's row, and at rank 0 also those of the others."""
+        row = self._make_row()
+        answers = self._gan.ask(None, lambda _: json.dumps(row), max_nbytes=_MAX_ROW_NBYTES)
+        self._session.usage.halt()  # Only now have the epoch's last messages arrived.
+        return [row, *(convert(json.loads(text) | {"node": node}, Row) for node, text in answers.items())]
+
+    def _agree_on_completion(self, rows: list[Row]) -> bool:
+        """Returns whether the run has done its rounds, or rank 0 finds its budget spent."""
+        self.is_over = self.rounds_done >= self._config.rounds
+        if self._session.output is not None:
+            self.is_over |= self._session.output.is_spent(lambda: rows, self._session.usage.seconds)
+        self._gan.ask(lambda _: self.is_over, self._obey, max_nbytes=_MAX_ROW_NBYTES)
+        return self.is_over
 
     def _obey(self, is_over: object) -> None:
         self.is_over = bool(is_over)

@@ -152,6 +152,7 @@ class _Rank:
             weight=self._find_weight(),
             extra_steps=config.extra_steps,
             batch_norm="local",
+            without="closing_round",
             members=self.session.members,
             checkpoints=checkpoints,
             await_hub=is_served and config.timeout,

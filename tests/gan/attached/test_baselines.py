@@ -78,19 +78,30 @@ def train(rank, *, epochs=EPOCHS, width=8, dtype=torch.float32, has_hub=False, l
         else:
             for step in gan.batches(loader):
                 site.train(step, site.g(site.draw(step, 4)))
+    gan.average_networks()
     gan.close()
     has_generator = rank == 0 or gan.stats()["method"]["layout"] == "data-parallel"
     return {"weights": site.read(has_generator=has_generator), "history": gan.history, **gan.stats()}
 
 
-def mix_plainly(get_matrix, ranks=range(RANKS), width=8):
-    """Every `EVERY` steps and after each epoch, the sites multiply their weights by a round's matrix."""
+def train_unequally(rank):
+    """Only the last site trains up to a round, and the others end their epoch before it."""
+    site = Site(rank)
+    gan = attach(site.g, site.d, *site.optimizers, codec="none", every=2, **DEFERRING)
+    for step in gan.batches(step for step in range(2 if rank == RANKS - 1 else 1)):
+        site.train(step, site.g(site.draw(step, 4)))
+    gan.close()
+    return {"weights": site.read()}
+
+
+def mix_plainly(get_matrix, ranks=range(RANKS), width=8, after_steps=(2, 4, 5, 7, 9, 10)):
+    """The sites multiply their weights by a round's matrix; by default every `EVERY` steps of each epoch."""
     sites = [Site(rank, width) for rank in ranks]
     num_rounds = 0
     for step in range(EPOCHS * STEPS):
         for site in sites:
             site.train(step, site.g(site.draw(step, 4)))
-        if (step % STEPS + 1) % EVERY == 0 or step % STEPS == STEPS - 1:
+        if step + 1 in after_steps:
             mixed = torch.tensor(get_matrix(num_rounds)).float() @ torch.stack(
                 [site.read() for site in sites]
             )
@@ -120,7 +131,9 @@ def mix_discriminators(sites, matrix):
         vector_to_parameters(vector.clone(), site.d.parameters())
 
 
+DEFERRING = {"method": "fl-gan", "without": "closing_round"}
 CASES = {
+    "fl-gan, deferring": {**DEFERRING, "every": 3, "has_hub": True},
     "md-gan": {"method": "md-gan"},
     "md-gan, batches": {"method": "md-gan", "loop": "batches"},
     "md-gan, extra steps": {"method": "md-gan", "has_hub": True, "extra_steps": 2},
@@ -138,6 +151,7 @@ CODECS = {"int8": "int8", "eden": "eden:bits=3", "Python": Halves(), "auto": "au
 
 def train_cases(rank, _):
     results = {name: train(rank, **options) for name, options in CASES.items()}
+    results["fl-gan, unequal"] = train_unequally(rank)
     results["fl-gan, weights"] = train(rank, method="fl-gan", weight=1.0 + rank)
     for method in METHODS:
         results[method, "none"] = train(rank, method=method, width=256)
@@ -210,6 +224,21 @@ def test_a_mean_equals_federated_averaging(case, shares, width):
     weights = get_results(case)
     assert_equal_but_for_rounding(weights, mix_plainly(lambda _: [shares] * RANKS, width=width))
     assert all(torch.equal(each, weights[0]) for each in weights)
+
+
+@pytest.mark.processes
+def test_without_closing_rounds_only_the_period_and_the_last_call_average():
+    expected = mix_plainly(lambda _: [[0, 1 / 3, 1 / 3, 1 / 3]] * RANKS, after_steps=(3, 6, 9, 10))
+    assert_equal_but_for_rounding(get_results("fl-gan, deferring"), expected)
+
+
+@pytest.mark.processes
+def test_a_round_that_is_due_at_one_site_has_the_networks_of_all():
+    sites = [Site(rank) for rank in range(RANKS)]
+    for site, step in [*((site, 0) for site in sites), (sites[-1], 1)]:
+        site.train(step, site.g(site.draw(step, 4)))
+    mean = torch.stack([site.read() for site in sites]).mean(0)
+    assert_equal_but_for_rounding(get_results("fl-gan, unequal"), [mean] * RANKS)
 
 
 @pytest.mark.processes

@@ -45,7 +45,7 @@ ROWS = {
     "The counts of labels": "StepReport(labels) LabelCounts(calls rows counts)",
     "The loader's length and": (
         "Hello(loader_length) StepReport(end_step) Meeting(is_idle) "
-        "Row(until_step is_opening is_done has_weights)"
+        "Row(until_step is_opening is_done has_weights is_due)"
     ),
     "The site's weight, which": "Hello(weight) Row(weight)",
     "Whether a step had": "StepReport(has_lost_feedback has_step) Gradients(inverse_scale) Step(steps_taken)",

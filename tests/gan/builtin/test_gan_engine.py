@@ -192,7 +192,7 @@ def test_a_failed_process_is_named_and_leaves_no_trace_in_the_environment() -> N
     assert (after, signal.getsignal(signal.SIGINT)) == before
 
 
-@pytest.mark.parametrize("algorithm", ["ac-gan", "experts"])
+@pytest.mark.parametrize("algorithm", ["ac-gan", "experts", "fl-gan", "gossip-gan"])
 @pytest.mark.sampled(1)
 def test_ctrl_c_leaves_a_run_that_resumes_with_equal_bits(algorithm: str, tmp_path: Path) -> None:
     """`dance train` in processes of its own, stopped by SIGINT: exit code 130, all files, and resumable."""

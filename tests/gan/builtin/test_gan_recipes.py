@@ -18,7 +18,7 @@ from torch.nn.functional import softplus
 
 from dance.bandwidth import LinkEstimate
 from dance.data import ImageData
-from dance.gan import AcganConfig, FlganConfig, MdganConfig, RunConfig, load_generator
+from dance.gan import AcganConfig, FlganConfig, GossipganConfig, MdganConfig, RunConfig, load_generator
 from dance.gan.builtin.config.validation import validate
 from dance.gan.builtin.data.node_data import NodeData, run_data
 from dance.gan.builtin.models import Models
@@ -165,6 +165,38 @@ def test_a_run_in_parts_has_the_bits_of_a_whole_one(
     assert torch.equal(*(load_generator(config.folder).sample(4) for config in (part, whole)))
     summary = json.loads((part.folder / "summary.json").read_text())
     assert (summary["rounds"], summary.get("switched")) == (12, switched)
+
+
+def build_normalized(_shape: object) -> nn.Module:
+    return nn.Sequential(nn.Linear(6, 9), nn.BatchNorm1d(9), nn.ReLU(), nn.Linear(9, 32), nn.Tanh())
+
+
+def read_generator(folder: Path) -> dict[str, Tensor]:
+    return checkpoint.load(checkpoint.find(folder), 0).tensors
+
+
+@pytest.mark.processes
+@pytest.mark.slow
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"algorithm": "fl-gan", "flgan": FlganConfig(period=5), "codec": "int4"},
+        {"algorithm": "fl-gan", "flgan": FlganConfig(period=5), "d_nodes": 1},
+        {"algorithm": "gossip-gan", "gossipgan": GossipganConfig(period=5), "codec": "int8"},
+        {"layout": "data-parallel", "acgan": AcganConfig(sync_period=5)},
+    ],
+    ids=["fl-gan", "one site", "gossip-gan", "data-parallel"],
+)
+def test_pauses_and_ends_between_two_averages_change_no_bit(changes: dict[str, Any], tmp_path: Path) -> None:
+    """The whole run never pauses. The last part has no rounds left, and repeats the average at the end."""
+    whole = replace(QUIET, rounds=13, checkpoint_every=0, out=str(tmp_path / "whole"), **changes)
+    whole = replace(whole, generator=f"{__name__}:build_normalized")
+    part = replace(whole, out=str(tmp_path / "parts"), resume="auto", checkpoint_every=4)
+    parts = [replace(part, rounds=rounds) for rounds in (3, 7, 13, 13)]
+    train_in_processes(whole, *parts, images=noise_images([20] * whole.d_nodes))
+    torch.testing.assert_close(read_generator(part.folder), read_generator(whole.folder), rtol=0, atol=0)
+    assert read_generator(whole.folder)["ema.rounds"] == 13
 
 
 @pytest.mark.processes

@@ -219,6 +219,9 @@ class Role:
     def average_gradients(self, optimizer: Optimizer) -> None:
         """Gives one of the optimizers the mean gradient of all sites, if the method has such a mean."""
 
+    def average_networks(self) -> None:
+        """Between two epochs, exchanges the steps that the last round has deferred."""
+
     def abandon_epoch(self) -> None:
         """Notes that the script takes no more batches from the iterator that it holds. `advance` follows."""
 

@@ -25,7 +25,9 @@ type Pipeline = int | Literal["auto"] | None
 type BatchNormSetting = Literal["auto", "all-sites", "exact", "local"]
 type BatchNormRule = Literal["all-sites", "exact", "local", "none"]
 type SharingKind = Literal["gossip", "mean", "swap", "none", "local-sgd", "gradients"]
-type Rule = Literal["moments", "blending", "label_groups", "drift", "scaled_rates", "untrained", "probe"]
+type Rule = Literal[
+    "moments", "blending", "label_groups", "drift", "scaled_rates", "untrained", "probe", "closing_round"
+]
 
 AVERAGE_EVERY = 10  # steps between two rounds of local SGD, by default
 DEFAULT_GOSSIP_EVERY = 20  # steps in which a pipeline gossips each weight once

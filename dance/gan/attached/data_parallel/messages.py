@@ -19,7 +19,8 @@ class Row:
     until_step: Count  # the epoch lasts at least up to this step
     is_opening: bool  # whether this is the first round of the epoch
     is_done: bool  # whether the rank needs no more batches in it
-    has_weights: bool  # whether it sends its networks
+    has_weights: bool  # whether it sends its networks, unless the round is deferred
+    is_due: bool  # whether they cannot wait for a later round
     weight: NonNegative  # 0 at a rank without data
     pace: Positive
     seed: int  # the result of `tell_seed`
@@ -58,8 +59,15 @@ class Outcome:
         return {rank: row.weight for rank, row in self.rows.items() if row.weight > 0}
 
     @property
+    def is_deferred(self) -> bool:
+        """Whether the sites keep their own networks for now, since those of none are due."""
+        return {row.is_due for row in self.rows.values() if row.has_weights} == {False}
+
+    @property
     def shares(self) -> dict[int, float]:
         """Of the sites that send their networks. A fast site's extra steps do not make it count more."""
+        if self.is_deferred:
+            return {}
         parts = {rank: row.weight / row.pace for rank, row in self.rows.items() if row.has_weights}
         total = sum(parts.values())
         return {rank: part / total for rank, part in parts.items()}

@@ -138,7 +138,8 @@ class Rounds:
         assert self._report is not None
         self._cluster.check_membership()
         self._await_receipts()
-        if self._change is not None:
+        is_due = self._report.row is not None and self._report.row.is_due
+        if self._change is not None and is_due:
             self._mixer.send(self._change, self.nodes)
         outcome = (
             self._lead(self._report) if self._links.node == self.nodes[0] else self._follow(self._report)
@@ -146,6 +147,8 @@ class Rounds:
         if starts := outcome.find_unequal_starts():
             self._equalize(max(starts, key=starts.__getitem__))
         if outcome.shares:
+            if self._change is not None and not is_due:  # another site has trained up to a due round
+                self._mixer.send(self._change, self.nodes)
             self._mixer.receive(self._change, outcome, self.nodes)
         # If all ranks have just joined, they go on from what they have learned of the last round.
         self._outcome = outcome if outcome.rows else self._outcome
@@ -217,7 +220,7 @@ class Rounds:
     def share_networks(self, outcome: Outcome) -> None:
         """At the end of an epoch, gives the first site's networks to ranks without data that lack a mean."""
         sites = outcome.site_weights
-        if not sites or (self._mixer.is_mean and outcome.shares):
+        if not sites or outcome.is_deferred or (self._mixer.is_mean and outcome.shares):
             return
         if not outcome.shares:
             self._equalize(min(sites))

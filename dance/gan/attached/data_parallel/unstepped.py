@@ -50,6 +50,14 @@ class Unstepped:
         self._shared = [tensor.detach().to("cpu", copy=True) for tensor in self.list_tensors()]
         self.rest()
 
+    def resume(self, saved_statistics: Tensor) -> None:
+        """Takes the flat `list_statistics` of a checkpoint. A buffer that differs from them has moved."""
+        self.restart()
+        statistics = self.list_statistics()
+        if statistics and len(saved_statistics) == sum(map(Tensor.numel, statistics)):
+            weights.assign(statistics, saved_statistics)
+            self._marks = _compute_marks(self._shared)
+
     def rest(self) -> None:
         """Notes that what has been written so far is no move."""
         self._marks = _compute_marks(self.list_tensors())

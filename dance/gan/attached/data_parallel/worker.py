@@ -3,10 +3,14 @@
 A rank without data has weight 0, and only receives the result. An epoch begins with a round without weights,
 and ends with the first round in which all ranks are done. With ``extra_steps`` a site trains on during a
 round, on batches that do not count as steps of the epoch.
+
+Without the rule "closing_round", networks are due only at the multiples of ``every``. The last round of an
+epoch is then *deferred*, unless it falls on one, so the ends of the epochs do not change the result.
 """
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -51,6 +55,8 @@ class Worker(Role):
         self._rounds = Rounds(setup, self._mixer, self._unstepped, self.norm, self.sectors)
         self._training = LocalTraining(setup, self._mixer.vector, self.norm)
         self._conditions = ConditionWatch(setup.generators)
+        self._may_defer = "closing_round" in options.without and options.name != "auto"
+        self._mixed_step = 0  # of the last round with networks in this process
 
         # The current epoch.
         self._has_loaded = False
@@ -95,7 +101,8 @@ class Worker(Role):
         if is_fresh and self._compute_change().any():
             raise ValueError("attach: the weights have changed before the first batch; load them earlier")
         self._weight = weight
-        self._unstepped.rest()
+        if not self._has_deferred_steps:
+            self._unstepped.rest()
         if self._cluster.recovery is not None:
             self._cluster.recovery.needs_site = weight == 0
         while not self._is_epoch_open and not self.is_behind_run:
@@ -122,7 +129,8 @@ class Worker(Role):
         self._until_step = self.progress.step + max(
             row.until_step - row.step for row in outcome.rows.values()
         )
-        self._is_only_site = list(self._site_weights) == [self._rank] and self._cluster.recovery is None
+        may_copy = self._cluster.recovery is None and not self._may_defer
+        self._is_only_site = may_copy and list(self._site_weights) == [self._rank]
         if self._rank != MAIN_RANK or self.progress.epoch > 0:
             return
         habits.warn_about_equal_seeds({site: outcome.rows[site].seed for site in self._site_weights})
@@ -150,6 +158,17 @@ class Worker(Role):
             self._training.pause()
         return is_epoch_over
 
+    def average_networks(self) -> None:
+        if self._has_deferred_steps and not self.is_behind_run:
+            self._start_round(is_done=True, is_due=True)
+            self._finish_round()
+            self._training.pause()
+
+    @property
+    def _has_deferred_steps(self) -> bool:
+        step = self.progress.step
+        return self._may_defer and step % self.options.method.every > 0 and step > self._mixed_step
+
     @property
     def _sends_weights(self) -> bool:
         return self._weight > 0 and not self._is_only_site
@@ -174,9 +193,14 @@ class Worker(Role):
             may_train_on = False
 
         must_report = self._weight == 0 or (is_done and not self._has_reported_done)
-        if not must_report and self._steps_since_round < self.options.method.every:
+        every = self.options.method.every
+        is_due = self._steps_since_round >= every or must_report
+        if self._may_defer:
+            is_due = self._steps_since_round > 0 and self.progress.step % every == 0
+        if not must_report and not is_due:
             return False
-        self._start_round(is_done=is_done and not may_train_on)
+        may_train_on &= is_due
+        self._start_round(is_done=is_done and not may_train_on, is_due=is_due)
         if not may_train_on:
             return self._finish_round()
         self._weights_before_extra_steps = weights.flatten(self._mixer.parameters)
@@ -189,7 +213,7 @@ class Worker(Role):
         self._total_extra_steps += 1
         self.progress.step -= 1  # cancels the loop's increment after this batch
 
-    def _make_row(self, *, is_opening: bool = False, is_done: bool = False) -> Row:
+    def _make_row(self, *, is_opening: bool = False, is_done: bool = False, is_due: bool = False) -> Row:
         return Row(
             epoch=self.progress.epoch,
             step=self.progress.step if self._weight or is_opening else self._last_round_step,
@@ -197,6 +221,7 @@ class Worker(Role):
             is_opening=is_opening,
             is_done=is_done,
             has_weights=self._sends_weights and not is_opening,
+            is_due=is_due,
             weight=float(self._weight),
             pace=self._pace,
             seed=habits.tell_seed() if is_opening else 0,
@@ -207,9 +232,9 @@ class Worker(Role):
     def _compute_change(self) -> Tensor:
         return weights.compute_change(self.models.trained_parameters(), self._mixer.vector)
 
-    def _start_round(self, *, is_done: bool) -> None:
-        """Sends the change of this site's networks, unless it is not finite."""
-        row = self._make_row(is_done=is_done)
+    def _start_round(self, *, is_done: bool, is_due: bool) -> None:
+        """Sends the change of this site's networks. If it is not finite, the site needs the shared ones."""
+        row = self._make_row(is_done=is_done, is_due=is_due)
         if not row.has_weights:
             self._rounds.start(Report(row=row), None)
             return
@@ -218,12 +243,13 @@ class Worker(Role):
         if not is_healthy:
             weights.reset_after_nan(self.models, self._rank)
             values.zero_()
+            row = replace(row, is_due=True)
             self._training.forget_drift()
         elif self._training.drift is not None:
             self._training.drift.begin_round(values)
         report = Report(
             row=row,
-            moves=self._unstepped.collect(is_healthy=is_healthy),
+            moves=self._unstepped.collect(is_healthy=is_healthy) if row.is_due else None,
             summary=self.norm.summarize() if self._training.shares_norms else None,
         )
         self._rounds.start(report, Change(values, self._find_trained(values), row.step))
@@ -241,7 +267,7 @@ class Worker(Role):
         outcome = self._rounds.finish()
         self._stats = self._mixer.links.stats(self._rounds.nodes)
         self.is_late = False
-        num_steps = outcome.step - self._last_round_step
+        num_steps = self._count_new_steps(outcome)
         self._follow_sites(outcome)
         if self._rounds.was_away:
             self._follow_run(outcome)
@@ -255,6 +281,17 @@ class Worker(Role):
         self._extra_steps = 0
         self._steps_since_round = 0
         return self.is_behind_run if self._rounds.was_away else outcome.is_epoch_over
+
+    def _count_new_steps(self, outcome: Outcome) -> int:
+        """Returns the steps that a round has brought into the shared networks."""
+        if not self._may_defer:
+            return outcome.step - self._last_round_step
+        if not outcome.shares:
+            return 0
+        last_due_step = outcome.step - 1 - (outcome.step - 1) % self.options.method.every
+        num_steps = outcome.step - max(self._mixed_step, last_due_step)
+        self._mixed_step = outcome.step
+        return num_steps
 
     def _follow_sites(self, outcome: Outcome) -> None:
         """Adopts the weights that the sites have reported in a round, and their latest step."""
@@ -319,7 +356,11 @@ class Worker(Role):
 
     def state_dict(self) -> State:
         statistics = weights.flatten(self._unstepped.list_statistics())
-        own_state = {"training": self._training.state_dict(), "statistics": statistics}
+        own_state = {
+            "training": self._training.state_dict(),
+            "statistics": statistics,
+            "weight": self._weight,
+        }
         return {**super().state_dict(), **self._mixer.state_dict(), **own_state}
 
     def load_state_dict(self, state: State) -> None:
@@ -329,10 +370,8 @@ class Worker(Role):
             return
         self._has_loaded = True
         self._mixer.load_state_dict(state)
-        self._unstepped.restart()
-        statistics = self._unstepped.list_statistics()
-        if statistics and len(state["statistics"]) == sum(map(Tensor.numel, statistics)):
-            weights.assign(statistics, state["statistics"])
+        self._weight = state.get("weight", 0.0)
+        self._unstepped.resume(state["statistics"])
         self._training.load_state_dict(state["training"])
 
     def stats(self) -> dict[str, Any]:

@@ -34,8 +34,8 @@ def _enter(label: str, rate: float, evaluate_at: list[int], settings: dict[str, 
 
 
 # Rates, periods and codecs are the best of simulated trials with other seeds. Since the sites' digits differ,
-# gossip only harmed AC-GAN, and swaps MD-GAN. FL-GAN is evaluated only after its own averages, since a pause
-# would add one.
+# gossip only harmed AC-GAN, and swaps MD-GAN. FL-GAN is evaluated right after its averages, which alone
+# change its hub's generator.
 METHODS = (
     _enter("AC-GAN", 0.01, [20, 45, 75, 110, 160, 230], {"codec": "auto", "acgan.sectors": True}),
     _enter("MD-GAN", 0.01, [20, 45, 75], _EQUIPPED | {"mdgan.period": 0}),
