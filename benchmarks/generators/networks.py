@@ -17,8 +17,7 @@ import tempfile
 from pathlib import Path
 
 from dance.data import load
-from dance.gan.scores.classifier import SHIPPED
-from dance.gan.scores.evaluator import Evaluator
+from dance.gan.scores.classifier import SHIPPED, Classifier
 
 NAMES = ("digits", "mnist", "fashion-mnist", "cifar10")
 
@@ -32,7 +31,7 @@ def main() -> None:
     for name in NAMES:
         data = load(name)
         with tempfile.TemporaryDirectory() as folder:
-            accuracy = Evaluator(data, cache_dir=Path(folder), on_training=print).accuracy
+            accuracy = Classifier(data, Path(folder), on_training=print).accuracy
             fresh = list(Path(folder).glob("*.safetensors"))
             for old in SHIPPED.glob(f"{name}-*.safetensors") if fresh else ():
                 old.unlink()

@@ -1,7 +1,6 @@
 """The command `dance evaluate`.
 
-`dance.gan.builtin.output.judging` computes the scores. It is imported late, so that `--help` does not load
-torch.
+`dance.gan.evaluating` computes the scores. It is imported late, so that `--help` does not load torch.
 """
 
 from __future__ import annotations
@@ -15,7 +14,8 @@ from dance.base.write_text import escape_invisible, print_rows
 from dance.cli.parsing import parse
 
 if TYPE_CHECKING:
-    from dance.gan.builtin.output.judging import Judged
+    from dance.gan.evaluating import Judged
+    from dance.gan.scores.scorer import Evaluation
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -29,7 +29,7 @@ class EvaluateConfig:
     count: int = 1000
     """Maximum number of images per set. Scores are comparable only at equal count and side."""
     side: int | None = None
-    """DINOv2's input size in pixels, a multiple of 14; None: about the images' size, from 56 to 224."""
+    """DINOv2's input size in pixels, a multiple of 14; None: about the images' size, from 56 to 112."""
     seed: int = 0
     """Seed of the generators' noise."""
     image_size: int | None = None
@@ -64,9 +64,9 @@ examples:
     if config.sheet is not None and Path(config.sheet).suffix.lower() != ".png":
         raise ValueError(f"--sheet: expected the name of a .png file, got {config.sheet!r}")
     from dance.base.files import write_file
-    from dance.gan.builtin.output import judging
+    from dance.gan import evaluating
 
-    evaluation = judging.evaluate(
+    evaluation = evaluating.evaluate(
         config.runs,
         config.data,
         count=config.count,
@@ -94,6 +94,14 @@ def _print_table(evaluation: Judged) -> None:
     title = "{network} at {side} pixels, against {count:,} real images of {data}"
     print(escape_invisible(title.format(**evaluation.settings)))
     rows = [("real images", evaluation.real), *evaluation.rows.items()]
-    print_rows(("", *evaluation.real.COLUMNS), ([name, *row.cells()] for name, row in rows))
+    columns = ("", "KID", "coverage", "recall", "colour", "copies", "in features")
+    print_rows(columns, ([name, *_format_cells(row)] for name, row in rows))
     for note in evaluation.notes:
         print(escape_invisible(f"note: {note}"))
+
+
+def _format_cells(row: Evaluation) -> list[str]:
+    shares = [
+        "-" if share is None else f"{share:.3f}" for share in (row.colour, row.copies, row.feature_copies)
+    ]
+    return [f"{row.kid:z.3f} ± {row.kid_error:.3f}", f"{row.coverage:.2f}", f"{row.recall:.2f}", *shares]

@@ -8,7 +8,7 @@
     one_shot   its methods that send a few messages once: experts, Gaussians, private sums, offline runs
 
 All share `scores`, `common`, `noise` and `skew`.
-`loading` opens the generator of a saved run, and `sampling` writes its images.
+`loading` opens the generator of a saved run, `sampling` writes its images, and `evaluating` scores it.
 `by_hand` and `models` have the public names for offline runs, and for your own networks in `run`.
 The *skew* says how much of the differences between the nodes' updates
 persists, which is a sign of non-IID data. A *count sketch* is the short random projection of a vector from
@@ -37,7 +37,6 @@ if TYPE_CHECKING:
         Loss,
         MdganConfig,
     )
-    from dance.gan.builtin.output.judging import evaluate
     from dance.gan.builtin.output.reports import Result
     from dance.gan.builtin.run import run
     from dance.gan.clearing.applying import clear
@@ -45,6 +44,7 @@ if TYPE_CHECKING:
     from dance.gan.clearing.config import CheckConfig
     from dance.gan.clearing.verdict import Verdict
     from dance.gan.common.trained import TrainedGenerator
+    from dance.gan.evaluating import evaluate
     from dance.gan.fitting.config import FitConfig
     from dance.gan.fitting.history import read_scores
     from dance.gan.fitting.launching import fit
@@ -69,7 +69,7 @@ else:
                 "Loss",
                 "MdganConfig",
             ],
-            "builtin.output.judging": ["evaluate"],
+            "evaluating": ["evaluate"],
             "builtin.run": ["run"],
             "builtin.output.reports": ["Result"],
             "clearing.applying": ["clear"],

@@ -98,7 +98,7 @@ def prepared(tmp_path_factory: pytest.TempPathFactory) -> Path:
     with pytest.MonkeyPatch.context() as patch:
         patch.chdir(folder)
         patch.setattr("dance.gan.builtin.run.export_run", lambda *_: None)
-        patch.setattr("dance.gan.builtin.output.folder._evaluator", lambda *_: None)
+        patch.setattr("dance.gan.builtin.output.folder._load_classifier", lambda *_: None)
         for line in (
             f"{TRAIN} --conditional --out run",
             f"{TRAIN} --out plain",
@@ -157,7 +157,7 @@ def test_every_remedy_leads_to_a_command_that_works(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     monkeypatch.setattr("dance.gan.builtin.run.export_run", lambda *_: None)  # these take seconds
-    monkeypatch.setattr("dance.gan.builtin.output.folder._evaluator", lambda *_: None)
+    monkeypatch.setattr("dance.gan.builtin.output.folder._load_classifier", lambda *_: None)
     monkeypatch.setattr("dance.gan.builtin.output.folder.beside_png", lambda *_: b"")
     before, todo, count = contents(prepared), [[mistake.split()]], 0
     while todo:
@@ -210,7 +210,7 @@ IN_WORDS = [
 @pytest.mark.slow
 def test_remedies_in_words_work(mistake, says, remedies, prepared, tmp_path, monkeypatch, capsys) -> None:
     monkeypatch.setattr("dance.gan.builtin.run.export_run", lambda *_: None)
-    monkeypatch.setattr("dance.gan.builtin.output.folder._evaluator", lambda *_: None)
+    monkeypatch.setattr("dance.gan.builtin.output.folder._load_classifier", lambda *_: None)
     for number, remedy in enumerate(remedies):
         monkeypatch.chdir(folder := shutil.copytree(prepared, tmp_path / str(number)))
         if mistake.startswith("invite"):

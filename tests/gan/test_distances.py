@@ -5,7 +5,7 @@ import torch
 from torch import nn
 
 from dance.gan.scores.classifier import reproducible
-from dance.gan.scores.distances import estimate_kid, measure_fid, measure_inception_score
+from dance.gan.scores.distances import measure_fid, measure_inception_score, measure_kid
 
 pytestmark = [pytest.mark.medium, pytest.mark.filterwarnings("ignore::UserWarning")]
 SIZES = [(2, 3), (70, 251), (1100, 1001)]
@@ -37,15 +37,14 @@ def test_fid(sizes):
     assert measure_fid(*draw(sizes)) == pytest.approx(float(expected), rel=1e-6)
 
 
-@pytest.mark.parametrize("sizes", SIZES)
-def test_kid_has_the_same_subsets(sizes):
+@pytest.mark.parametrize("size", [10, 129, 1001])
+def test_kid(size):
     from torchmetrics.image.kid import KernelInceptionDistance
 
-    with reproducible(3):
-        metric = KernelInceptionDistance(Features(), subsets=20, subset_size=min(1000, *sizes))
-        expected, _ = compute(metric, *draw(sizes))
-    with reproducible(3):
-        assert estimate_kid(*draw(sizes)) == pytest.approx(float(expected), rel=1e-9)
+    expected, _ = compute(
+        KernelInceptionDistance(Features(), subsets=2, subset_size=size), *draw((size, size))
+    )
+    assert measure_kid(*draw((size, size)))[0] == pytest.approx(float(expected), rel=1e-9)
 
 
 @pytest.mark.parametrize(("size", "splits"), [(3, 1), (251, 2), (1101, 10)])
@@ -53,11 +52,11 @@ def test_the_inception_score_has_the_same_splits(size, splits):
     from torchmetrics.image.inception import InceptionScore
 
     logits, _ = draw((size, 1))
-    with reproducible(3):
+    with reproducible():
         metric = InceptionScore(Features(), splits=splits)
         metric.update(logits)
         expected, _ = metric.compute()
-    with reproducible(3):
+    with reproducible():
         assert measure_inception_score(logits) == pytest.approx(float(expected), rel=1e-9)
 
 

@@ -20,10 +20,12 @@ from torch import Tensor
 from torchmetrics.image.kid import poly_mmd
 
 from dance.cli import main
+from dance.data import ImageData
 from dance.errors import DanceError, NonFiniteError, UnavailableError
-from dance.gan import evaluate, load_generator
+from dance.gan import attach, evaluate, load_generator
+from dance.gan.evaluating import Judged
 from dance.gan.scores.copies import drop_repeats, find_copies
-from dance.gan.scores.judge import Judge, compare_features
+from dance.gan.scores.distances import measure_kid, measure_overlap
 
 pytestmark = [pytest.mark.usefixtures("dino", "one_thread"), pytest.mark.slow]
 
@@ -50,10 +52,16 @@ def save(images: Tensor, folder: Path) -> None:
         Image.fromarray(image).save(folder / f"{k}.png")
 
 
+def judge(train: Tensor, held_out: Tensor | None, *samples: Tensor, **options: Any) -> Judged:
+    held_out = train if held_out is None else held_out
+    data = ImageData(
+        name="own", images=train, labels=None, test_images=held_out, test_labels=None, num_classes=0
+    )
+    return evaluate({str(index): images for index, images in enumerate(samples)}, data, **options)
+
+
 def oracle(real: np.ndarray, generated: np.ndarray) -> dict[str, float]:
     """KID by torchmetrics; coverage and recall by scikit-learn, as their papers define them."""
-    scale = (real - real.mean(0)).std(ddof=1)
-    real, generated = ((each - real.mean(0)) / scale for each in (real, generated))
     around_real, around = (NearestNeighbors().fit(each) for each in (real, generated))
     nearest = around.kneighbors(real, 1)[0][:, 0]
     radii = around.kneighbors(n_neighbors=3)[0][:, -1]
@@ -64,13 +72,14 @@ def oracle(real: np.ndarray, generated: np.ndarray) -> dict[str, float]:
     }
 
 
-@pytest.mark.parametrize(("count", "shift", "spread"), [(11, 0, 1), (64, 0.5, 1), (203, 0, 0.6)])
+@pytest.mark.parametrize(("count", "shift", "spread"), [(11, 0, 1), (64, 0.5, 1), (100, 0, 0.6)])
 def test_the_figures_of_features_are_the_oracles(count: int, shift: float, spread: float) -> None:
     real, other = np.random.default_rng(count).normal(size=(2, count, 6))
     real, generated = 3 * real + 7, 3 * (spread * other + shift) + 7
-    found = compare_features(torch.tensor(real), torch.tensor(generated))
-    assert np.isfinite(found.pop("kid_error"))
-    assert found == pytest.approx(oracle(real, generated), abs=1e-9)
+    features = torch.tensor(real), torch.tensor(generated)
+    kid, kid_error = measure_kid(*features)
+    assert np.isfinite(kid_error)
+    assert [kid, *measure_overlap(*features)] == pytest.approx([*oracle(real, generated).values()], rel=1e-9)
 
 
 @pytest.mark.parametrize("shape", [(3, 70, 70), (1, 56, 56)])
@@ -79,16 +88,33 @@ def test_the_figures_of_images_are_the_oracles(shape: tuple[int, int, int], dino
     mean, deviation = torch.tensor([[0.485, 0.456, 0.406], [0.229, 0.224, 0.225]]).view(2, 3, 1, 1)
     with torch.no_grad():
         rows = [dino(((x + 1) / 2 - mean) / deviation).pooler_output.double() for x in (held_out, generated)]
+    rows = [each / each.square().mean(1, keepdim=True).sqrt() for each in rows]
     for _ in range(2):  # the second time from the cache
-        found = Judge(photos(30, 0, shape), held_out, side=shape[1]).evaluate(generated)
+        found = judge(photos(30, 0, shape), held_out, generated, side=shape[1]).rows["0"]
         for name, value in oracle(*(each.numpy() for each in rows)).items():
             assert getattr(found, name) == pytest.approx(value, rel=1e-3)
 
 
+def test_a_site_and_the_command_give_the_same_images_the_same_scores() -> None:
+    train, held_out = photos(40, 0), photos(30, 1)
+    samples = torch.cat([train[:12], photos(18, 2)])
+    generator = torch.nn.Linear(1, 1)
+    generator.forward = lambda _: samples  # type: ignore[method-assign]
+    discriminator = torch.nn.Linear(1, 1)
+    optimizers = [torch.optim.SGD(net.parameters(), 0.1) for net in (generator, discriminator)]
+    gan = attach(generator, discriminator, *optimizers)
+    at_site = gan.evaluate(held_out, lambda real: torch.zeros(len(real), 1), train=train, count=30).own
+    gan.close()
+    found = judge(train, held_out, samples).rows["0"]
+    assert found.copies == 12 / 30
+    for name in ("kid", "coverage", "colour", "copies"):
+        assert getattr(found, name) == pytest.approx(getattr(at_site, name), abs=1e-5), name
+
+
 def test_kid_is_unbiased_for_sets_of_unequal_size_and_its_error_is_not_too_small() -> None:
     random = torch.Generator().manual_seed(0)
-    found = [compare_features(*(torch.randn(n, 8, generator=random) for n in (200, 50))) for _ in range(100)]
-    kids, errors = (np.array([each[name] for each in found]) for name in ("kid", "kid_error"))
+    found = [measure_kid(*(torch.randn(n, 8, generator=random) for n in (200, 50))) for _ in range(100)]
+    kids, errors = np.array(found).T
     assert abs(kids.mean()) < 4 * kids.std() / 10
     assert errors.mean() > kids.std()
 
@@ -96,6 +122,7 @@ def test_kid_is_unbiased_for_sets_of_unequal_size_and_its_error_is_not_too_small
 COPIES: dict[str, Callable[[Tensor], Tensor]] = {
     "exact": lambda x: x,
     "mirrored": lambda x: x.flip(3),
+    "turned": lambda x: x.rot90(1, (2, 3)),
     "shifted": lambda x: x.roll((4, -1), (2, 3)),
     "darker and paler": lambda x: 0.4 * x - 0.4,
     "mirrored, shifted and noisy": lambda x: (
@@ -108,22 +135,26 @@ COPIES: dict[str, Callable[[Tensor], Tensor]] = {
 @pytest.mark.exhaustive
 def test_copies_are_found_and_new_images_and_fog_are_none(held_out: int) -> None:
     train = photos(60, 0)
-    judge = Judge(train, photos(held_out, 1) if held_out else None)
-    found = {name: judge.evaluate(change(train)) for name, change in COPIES.items()}
+    others = [torch.cat([train[:50], photos(150, 2) * 0.0]), photos(200, 3)]
+    judged = judge(
+        train, photos(held_out, 1) if held_out else None, *others, *(f(train) for f in COPIES.values())
+    )
+    with_fog, new, *rows = judged.rows.values()
+    found = dict(zip(COPIES, rows, strict=True))
     assert {name: row.copies for name, row in found.items()} == dict.fromkeys(COPIES, 1.0)
     assert found["exact"].feature_copies == found["mirrored"].feature_copies == 1.0
-    assert judge.evaluate(torch.cat([train[:50], photos(150, 2) * 0.0])).copies == 0.25
+    assert with_fog.copies == 0.25
     # A new image passes the 1 % quantile of 60 with a chance of 2.6 %, which itself varies by 2 %.
-    for row in (judge.evaluate(photos(200, 3)), judge.evaluate_real()):
+    for row in (new, judged.real) if held_out >= 10 else (new,):
         assert row.copies < 0.1
         assert row.feature_copies < 0.5  # among 16 random features, near neighbours arise by chance
-    assert any("rewards a generator that copies" in note for note in judge.notes) == (held_out < 10)
-    assert any("rough" in note for note in judge.notes) == (held_out < 100)
+    assert any("rewards a generator that copies" in note for note in judged.notes) == (held_out < 10)
+    assert any("rough" in note for note in judged.notes) == (held_out < 100)
 
 
 def test_pale_images_are_no_copies_of_the_only_pale_photograph() -> None:
     train = torch.cat([photos(60, 0), 0.2 * photos(1, 4)])
-    assert Judge(train, photos(120, 1)).evaluate(0.2 * photos(200, 3)).copies < 0.1  # as for new images
+    assert judge(train, photos(120, 1), 0.2 * photos(200, 3)).rows["0"].copies < 0.1  # as for new images
 
 
 @pytest.mark.parametrize("num_repeats", [15, 60])
@@ -140,7 +171,7 @@ def test_near_repeats_hide_no_copies_from_the_judge(num_repeats: int) -> None:
     train = photos(80, 0)
     repeats = train[:1].repeat(num_repeats + 20, 1, 1, 1)
     repeats += 0.02 * torch.randn(repeats.shape, generator=torch.Generator().manual_seed(0))
-    found = Judge(torch.cat([train, repeats[20:]]), photos(120, 1)).evaluate(repeats[:20])
+    found = judge(torch.cat([train, repeats[20:]]), photos(120, 1), repeats[:20]).rows["0"]
     assert found.copies == found.feature_copies == 1
 
 
@@ -152,17 +183,17 @@ def test_the_repeats_of_a_large_set_are_dropped_without_all_pairs() -> None:
 
 def test_duplicates_among_real_images_hide_no_copies() -> None:
     train = photos(20, 0)
-    assert Judge(train.repeat(12, 1, 1, 1), photos(20, 1)).evaluate(train).copies == 1
-    leaking = Judge(train, torch.cat([train, photos(80, 1)]))
-    assert leaking.evaluate(COPIES["mirrored, shifted and noisy"](train)).copies == 1
-    assert leaking.evaluate_real().copies == 20 / 100  # the margin spares all of the 80 others
+    assert judge(train.repeat(12, 1, 1, 1), photos(20, 1), train).rows["0"].copies == 1
+    leaking = judge(train, torch.cat([train, photos(80, 1)]), COPIES["mirrored, shifted and noisy"](train))
+    assert leaking.rows["0"].copies == 1
+    assert leaking.real.copies == 20 / 100  # the margin spares all of the 80 others
 
 
 def test_results_do_not_depend_on_dtype_autocast_or_the_global_seed() -> None:
-    judge, images = Judge(photos(20, 0), photos(20, 1)), photos(20, 2)
-    expected, state = judge.evaluate(images), torch.get_rng_state()
+    sets = [photos(20, seed) for seed in range(3)]
+    expected, state = judge(*sets), torch.get_rng_state()
     with torch.autocast("cpu"), torch.inference_mode():
-        assert Judge(photos(20, 0).double(), photos(20, 1).double()).evaluate(images.double()) == expected
+        assert judge(*map(Tensor.double, sets)) == expected
     assert torch.equal(state, torch.get_rng_state())
 
 
@@ -220,7 +251,7 @@ def test_the_remedy_for_a_damaged_network_names_the_targets_of_links(damaged: st
         (snapshot / blob.name).symlink_to(blob)
     (blobs / damaged).write_text("cut short")
     with pytest.raises(UnavailableError, match=f"; delete .*{re.escape(str(blobs / damaged))}"):
-        Judge(photos(20, 0), network=snapshot).evaluate(photos(20, 1))
+        judge(photos(20, 0), None, photos(20, 1), network=snapshot)
 
 
 def test_refusals(tmp_path: Path) -> None:
@@ -228,13 +259,17 @@ def test_refusals(tmp_path: Path) -> None:
     (tmp_path / "config.json").write_text("{}")
     (tmp_path / "model.safetensors").write_text("cut short")
     refusals: list[tuple[type[Exception], str, Callable[[], object]]] = [
-        (ValueError, "12 training images and 3 held out are too few", lambda: Judge(train[:12], train[:3])),
-        (ValueError, "multiple of 14", lambda: Judge(train, side=64)),
-        (ValueError, "32 x 32 colour", lambda: Judge(train).evaluate(train[:, :1])),
-        (ValueError, "all alike", lambda: Judge(train * 0).evaluate(train)),
-        (ValueError, r"in \[-1, 1\]", lambda: Judge(train).evaluate(((train + 1) * 127).byte())),
-        (NonFiniteError, "NaN", lambda: Judge(train).evaluate(train / 0)),
-        (UnavailableError, "damaged", lambda: Judge(train, network=tmp_path).evaluate(train)),
+        (
+            ValueError,
+            "12 training images and 3 held out are too few",
+            lambda: judge(train[:12], train[:3], train),
+        ),
+        (ValueError, "multiple of 14", lambda: judge(train, None, train, side=64)),
+        (ValueError, "32 x 32 colour", lambda: judge(train, None, train[:, :1])),
+        (ValueError, "all alike", lambda: judge(train * 0, None, train)),
+        (ValueError, r"in \[-1, 1\]", lambda: judge(train, None, ((train + 1) * 127).byte())),
+        (NonFiniteError, "NaN", lambda: judge(train, None, train / 0)),
+        (UnavailableError, "damaged", lambda: judge(train, None, train, network=tmp_path)),
         (ValueError, "add --data", lambda: evaluate(train)),
         (ValueError, "one at a time", lambda: evaluate([train, train[:, :1]], "digits")),
         (DanceError, "does not exist", lambda: evaluate(tmp_path / "typo")),

@@ -40,9 +40,10 @@ from dance.gan.attached.saving.migration import convert_gan_state
 from dance.gan.attached.saving.script_state import ScriptState
 from dance.gan.attached.step_watch import GeneratorLosses, LossFunction, StepWatch
 from dance.gan.common.torch_defaults import use_eval_mode
-from dance.gan.scores.at_sites.evaluator import Evaluation, Evaluator, Moment
-from dance.gan.scores.at_sites.summary import Dinov2Features, Summarizer
+from dance.gan.scores.at_sites.evaluator import Evaluator, Moment, Task
 from dance.gan.scores.at_sites.table import Scores
+from dance.gan.scores.features import Dinov2
+from dance.gan.scores.scorer import OwnFeatures, Scorer
 from dance.state.optimizer_states import Stateful
 from dance.state.random_state import get_random_state, set_random_state
 from dance.state.wrappers import unwrap_optimizer
@@ -79,7 +80,7 @@ class AttachedGan:
             builder.link.restart_trace(self._history.start_s)
         g_optimizer = builder.generators.optimizers[0] if self._is_served else None
         self._losses = GeneratorLosses(lambda: self._role.generator_step, g_optimizer)
-        self._dinov2 = Dinov2Features(role.models.device)
+        self._dinov2 = Dinov2(role.models.device)
         self._evaluator = Evaluator(self.rank, builder.board, is_served=self._is_served)
         self._patches = PatchSet()
         if self._has_peers_as_main:  # it may take no steps of its own, but the script steps its schedulers
@@ -400,16 +401,16 @@ class AttachedGan:
                 print(scores)
         """
         self._leave_epoch("gan.evaluate")
-        evaluation = Evaluation(
+        task = Task(
             held_out=held_out,
             train=train,
             inputs=inputs,
             generator=self._generator if generator is None else generator,
-            summarizer=Summarizer(features, self._dinov2, value_range),
+            scorer=Scorer(self._dinov2 if features is None else OwnFeatures(features), value_range),
             count=count,
             share=share,
         )
-        return self._evaluator.evaluate(evaluation, self._describe_moment())
+        return self._evaluator.evaluate(task, self._describe_moment())
 
     def ask(
         self,

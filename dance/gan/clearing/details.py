@@ -93,7 +93,7 @@ def _match(queries: Tensor, keys: Tensor, thumbnails: Tensor) -> Matches:
 
 def _rank(queries: Tensor, keys: Tensor, thumbnails: Tensor, count: int) -> tuple[Tensor, Tensor, Tensor]:
     """Returns the rows of each query's ``count`` nearest keys, its turns and the likeness, best first."""
-    candidates = find_nearest(_make_thumbnails(queries), thumbnails, turns=True, shifts=_SHIFTS, count=count)
+    candidates = find_nearest(_make_thumbnails(queries), thumbnails, shifts=_SHIFTS, count=count)
     views = torch.cat(list_turns(queries.float()), 1)[torch.arange(len(queries))[:, None], candidates.turns]
     likeness, order = _correlate(views, keys[candidates.rows, 0].float()).sort(descending=True)
     return candidates.rows.gather(1, order), candidates.turns.gather(1, order), likeness

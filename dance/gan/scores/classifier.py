@@ -1,4 +1,4 @@
-"""The networks whose features and classes evaluate images: one per dataset, trained from a seed.
+"""`Classifier`: the features of a small network for each dataset, quick enough for every few rounds.
 
 Those of digits, MNIST, Fashion-MNIST and CIFAR-10 come with the package, in networks/, because training on
 another CPU rounds differently and moves every FID by up to a tenth. `benchmarks.generators.networks` trains
@@ -10,12 +10,14 @@ filelock and safetensors are optional, and are imported where they are needed.
 from __future__ import annotations
 
 import hashlib
+import math
 import re
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
 import torch
 import torch.nn.functional as F  # noqa: N812 - its usual name
@@ -27,11 +29,14 @@ from dance.data import ImageData
 from dance.data.common.download import cache_dir
 from dance.errors import DanceError
 from dance.gan.common.torch_defaults import plain_torch, seeded
+from dance.gan.scores.distances import measure_fid, measure_inception_score
+from dance.gan.scores.scorer import Features
 
 # Part of the cache key: increase it whenever network or training change, and retrain the shipped networks.
 _VERSION = 1
+_SEED = 0
 SHIPPED = Path(__file__).parent / "networks"
-BATCH = 1000
+_TEST_BATCH_SIZE = 1000
 # Used by `photograph_network`. Checkpoints hold its features, so keep this file when retraining the others.
 _PHOTOGRAPH_NETWORK_KEY = "cifar10-a6683a13351059c772a1a83c"
 # A batch of this size stays in cache; with channels_last, too, features take a fifth of the time.
@@ -41,6 +46,10 @@ _MAX_NAME_LENGTH = 40  # characters of a dataset's name in a file name
 _LARGE_DATASET = 10_000  # images
 _DECODER_WIDTH = 256
 _MAX_SHIFT = 4  # pixels
+_DRAWN_SHARE = 0.02  # a mode counts as covered above this share of the samples
+_MODE_RADIUS = 4.0  # the largest distance of a point from its mode, in deviations
+_MIN_IMAGES_FOR_FID = 500  # with fewer images the covariance of 64 features is mostly noise
+_MIN_PHOTOGRAPHS = 5000  # with fewer, a classifier learns little more than colours
 
 
 @dataclass(frozen=True)
@@ -104,13 +113,89 @@ class ColourNetwork(FeatureNetwork):
         return F.relu(self.hidden(self.layers(images).mean((2, 3))))
 
 
-def features_of(network: FeatureNetwork, images: Tensor) -> Tensor:
-    """Returns (n, 64) features of images (n, c, h, w) in [-1, 1] by a network of `cached_network`."""
-    features = []
-    for batch in torch.split(images, _FEATURE_BATCH_SIZE):
-        batch = batch.contiguous(memory_format=torch.channels_last)
-        features.append(network.features(batch))
-    return torch.cat(features)
+class Classifier(Features):
+    """The features of the network of ``data``, which also give the FID and the scores of the classes.
+
+    If neither the package nor the cache ``folder`` has that network, it is trained, and ``on_training`` gets
+    lines of progress. Without labels it is an autoencoder. *Point data* is a toy mixture of Gaussians in the
+    plane. Its modes serve as classes and its points as features, so it needs no network.
+
+    Attributes:
+        accuracy: That on test images; None for an autoencoder, and for point data.
+    """
+
+    @plain_torch()
+    def __init__(
+        self, data: ImageData, folder: Path | None = None, on_training: Callable[[str], None] | None = None
+    ) -> None:
+        if data.num_classes == 1:  # A classifier would have nothing to learn.
+            data = replace(data, labels=None, test_labels=None)
+        self._data = data
+        self.accuracy = None
+        if data.centres is not None:
+            return
+        if min(data.shape[1:]) < 4:
+            raise ValueError(f"images of {data.shape[1:]} are too small for a classifier; use 4 x 4 or more")
+        network_class = ColourNetwork if is_colour(data) else FeatureNetwork
+        self.network = network_class(data.shape, 1 if data.labels is None else data.num_classes)
+        self.accuracy = _load_or_train(self.network, data, folder or cache_dir() / "classifiers", on_training)
+        self.network.to(memory_format=torch.channels_last)  # torch's stub forgets it
+
+    def extract(self, images: Tensor) -> Tensor:
+        if self._data.centres is not None:
+            return images.flatten(1)
+        batches = torch.split(images, _FEATURE_BATCH_SIZE)
+        with reproducible():
+            rows = [self.network.features(x.contiguous(memory_format=torch.channels_last)) for x in batches]
+        return torch.cat(rows)
+
+    def measure(self, reals: Tensor, fakes: Tensor) -> dict[str, Any]:
+        data = self._data
+        with reproducible():
+            scores: dict[str, Any] = {"fid": measure_fid(reals, fakes)}
+            if data.centres is not None:
+                distances, classes = torch.cdist(fakes, data.centres).min(1)
+                is_near = distances <= _MODE_RADIUS * data.deviation
+                scores["near"] = float(is_near.double().mean())
+                scores["modes"] = int((classes[is_near].bincount() > _DRAWN_SHARE * len(fakes)).sum())
+            elif data.test_labels is not None:
+                logits = self.network.output(fakes)
+                scores["score"] = measure_inception_score(logits)
+                classes = logits.argmax(1)
+            else:
+                return scores
+        shares = [count / len(fakes) for count in classes.bincount(minlength=data.num_classes).tolist()]
+        entropy = sum(share * math.log(1 / share) for share in shares if share > 0)
+        return {**scores, "class_histogram": shares, "entropy": entropy}
+
+    def predict(self, images: Tensor) -> Tensor | None:
+        """Returns the class of each image, (n,); None without a network that knows labels."""
+        if self._data.test_labels is None or self._data.centres is not None:
+            return None
+        with reproducible():
+            classes: Tensor = self.network.output(self.extract(images)).argmax(1)
+        return classes
+
+    def doubt(self, num_images: int) -> str | None:
+        """Returns why an FID of so many samples cannot be trusted; None if no reason is known."""
+        data = self._data
+        if data.centres is not None:
+            return None
+        if self.accuracy is None:
+            return "without labels its network is an autoencoder, which cannot tell blots from objects"
+        assert data.labels is not None
+        if is_colour(data) and len(data.images) < _MIN_PHOTOGRAPHS:
+            return f"its network learned from only {len(data.images):,} photographs, mostly their colours"
+        # The classifier must avoid a third of the errors of always guessing the commonest class.
+        baseline = int(data.labels.bincount().max()) / len(data.labels)
+        if self.accuracy - baseline < (1 - baseline) / 3:
+            return (
+                f"its network tells the classes apart badly ({self.accuracy:.0%}; guessing: {baseline:.0%})"
+            )
+        num_images = min(num_images, len(data.test_images))
+        if num_images < _MIN_IMAGES_FOR_FID:
+            return f"it compares only {num_images} images"
+        return None
 
 
 def is_colour(data: ImageData) -> bool:
@@ -129,40 +214,19 @@ def photograph_network() -> ColourNetwork:
 
 
 @contextmanager
-def reproducible(seed: int) -> Iterator[None]:
+def reproducible() -> Iterator[None]:
     """Runs the block on one thread, without gradients and with a seed."""
-    with use_torch_threads(1), plain_torch(), seeded(seed), torch.no_grad():
+    with use_torch_threads(1), plain_torch(), seeded(_SEED), torch.no_grad():
         yield
 
 
-def cached_network(
-    data: ImageData, seed: int, folder: Path | None, on_training: Callable[[str], None] | None
-) -> tuple[FeatureNetwork, float | None]:
-    """Returns a dataset's network in eval mode, and its test accuracy, which is None without labels.
-
-    If neither the package nor the cache `folder` has it, it is trained, and `on_training` gets progress
-    lines.
-    """
-    network_class = ColourNetwork if is_colour(data) else FeatureNetwork
-    network = network_class(data.shape, 1 if data.labels is None else data.num_classes)
-    if not folder:
-        folder = cache_dir() / "classifiers"
-    accuracy = _load_or_train(network, data, seed, folder, on_training)
-    network.to(memory_format=torch.channels_last)  # torch's stub forgets it
-    return network, accuracy
-
-
 def _load_or_train(
-    network: FeatureNetwork,
-    data: ImageData,
-    seed: int,
-    folder: Path,
-    on_training: Callable[[str], None] | None,
+    network: FeatureNetwork, data: ImageData, folder: Path, on_training: Callable[[str], None] | None
 ) -> float | None:
     """Loads the weights of `network`, or trains it if no file has them, and returns its accuracy."""
     from filelock import FileLock, Timeout
 
-    name = f"{_cache_key(data, seed)}.safetensors"
+    name = f"{_cache_key(data)}.safetensors"
     path = folder / name
     for candidate in (SHIPPED / name, path):
         result = _load(candidate, network)
@@ -173,20 +237,20 @@ def _load_or_train(
         with FileLock(path.with_suffix(".lock")).acquire(timeout=_LOCK_TIMEOUT_S):
             result = _load(path, network)  # another process may have trained it meanwhile
             if result is None:
-                result = _train(network, data, seed, on_training)
+                result = _train(network, data, on_training)
                 _save(path, network, result.accuracy)
     except (OSError, DanceError, Timeout) as error:
         warnings.warn(
-            f"the classifier cannot be cached ({error}); set DANCE_CACHE to a writable folder", stacklevel=5
+            f"the classifier cannot be cached ({error}); set DANCE_CACHE to a writable folder", stacklevel=4
         )
     if result is None:  # the cache failed before training
-        result = _train(network, data, seed, on_training)
+        result = _train(network, data, on_training)
     return result.accuracy
 
 
-def _cache_key(data: ImageData, seed: int) -> str:
+def _cache_key(data: ImageData) -> str:
     """Returns the stem of a network's file: the dataset's name, and a digest of all that training uses."""
-    digest = hashlib.sha256(f"{_VERSION} {seed} {data.num_classes} {tuple(data.images.shape)}".encode())
+    digest = hashlib.sha256(f"{_VERSION} {_SEED} {data.num_classes} {tuple(data.images.shape)}".encode())
     if is_colour(data):
         digest.update(b"colour")
     for tensor in (data.images, data.labels, data.test_images, data.test_labels):
@@ -233,16 +297,16 @@ def _digest(tensors: dict[str, Tensor]) -> str:
 
 
 def _train(
-    network: FeatureNetwork, data: ImageData, seed: int, on_training: Callable[[str], None] | None
+    network: FeatureNetwork, data: ImageData, on_training: Callable[[str], None] | None
 ) -> _TrainingResult:
-    """Initializes the network from `seed` and trains it; reproducible on the same torch and CPU."""
+    """Initializes the network from a seed and trains it; reproducible on the same torch and CPU."""
 
     def report(line: str) -> None:
         if on_training is not None:
             on_training(line)
 
-    with reproducible(seed):
-        rng = torch.Generator().manual_seed(seed)
+    with reproducible():
+        rng = torch.Generator().manual_seed(_SEED)
         images = data.images
         labels = data.labels
         test_images = data.test_images
@@ -255,7 +319,7 @@ def _train(
                 test_labels = labels[test_indices]
                 labels = labels[train_indices]
 
-        torch.default_generator.manual_seed(seed)
+        torch.default_generator.manual_seed(_SEED)
         for module in network.modules():
             if isinstance(module, (nn.Conv2d, nn.Linear, nn.BatchNorm2d)):
                 module.reset_parameters()
@@ -352,6 +416,6 @@ def fit(network: nn.Module, losses: Iterator[Tensor], steps: int, learning_rate:
 
 
 def measure_accuracy(network: FeatureNetwork, images: Tensor, labels: Tensor) -> float:
-    predictions = torch.cat([network(batch).argmax(1) for batch in torch.split(images, BATCH)])
+    predictions = torch.cat([network(batch).argmax(1) for batch in torch.split(images, _TEST_BATCH_SIZE)])
     num_correct = int((predictions == labels).sum())
     return num_correct / max(1, len(labels))

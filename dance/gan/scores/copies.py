@@ -50,12 +50,25 @@ def make_thumbnails(images: Tensor, side: int = THUMBNAIL_SIDE) -> Tensor:
 
 
 def find_copies(images: Tensor, train_images: Tensor) -> Tensor:
-    """Returns whether each image is a copy, by its pixels. Training images stand in for unseen ones."""
+    """Returns whether each square image is a copy in pixels. Training images stand in for unseen ones."""
     train_images = drop_repeats(train_images)
-    order = torch.randperm(len(train_images), generator=torch.Generator().manual_seed(0))
-    indices = order[:_MANY_IMAGES]
-    baseline = isolation_in_pixels(train_images[indices], train_images, indices, turns=True)
-    return _mark_copies(isolation_in_pixels(images, train_images, turns=True), baseline, len(train_images))
+    indices = _choose_stand_ins(train_images)
+    baseline = find_nearest(train_images[indices], train_images, indices).isolation
+    return _mark_copies(find_nearest(images, train_images).isolation, baseline, len(train_images))
+
+
+def find_feature_copies(features: Tensor, train_features: Tensor, mirror_features: Tensor) -> Tensor:
+    """As `find_copies`, for features (n, d) among those of training images and of their mirror images."""
+    indices = _choose_stand_ins(train_features)
+    rows = torch.cat([train_features[indices], features]).double()
+    distances = torch.cdist(rows, torch.stack([train_features, mirror_features]).double()).amin(0)
+    distances[torch.arange(len(indices)), indices] = math.inf  # A stand-in must not find itself.
+    isolation = _compute_isolation(distances, len(train_features) - 1, rows.norm(dim=1))
+    return _mark_copies(isolation[len(indices) :], isolation[: len(indices)], len(train_features))
+
+
+def _choose_stand_ins(train_rows: Tensor) -> Tensor:
+    return torch.randperm(len(train_rows), generator=torch.Generator().manual_seed(0))[:_MANY_IMAGES]
 
 
 def drop_repeats(images: Tensor) -> Tensor:
@@ -86,10 +99,6 @@ def estimate_share_error(share: float, count: int) -> float:
     return math.sqrt(smoothed * (1 - smoothed) / count)
 
 
-def share_of_copies(isolation: Tensor, unseen_isolation: Tensor, num_train: int = _MANY_IMAGES) -> float:
-    return float(_mark_copies(isolation, unseen_isolation, num_train).double().mean())
-
-
 def _mark_copies(isolation: Tensor, unseen_isolation: Tensor, num_train: int) -> Tensor:
     """Returns whether each image's isolation is lower than that of 99 % of unseen real images.
 
@@ -105,48 +114,25 @@ def _mark_copies(isolation: Tensor, unseen_isolation: Tensor, num_train: int) ->
     return isolation < threshold
 
 
-def isolation_in_features(
-    features: Tensor, train_features: Tensor, mirror_features: Tensor, train_indices: Tensor | None = None
-) -> Tensor:
-    """Returns the isolation of features (n, d) among those of training images and of their mirror images.
-
-    If the rows belong to training images, `train_indices` says to which, so that no row finds itself.
-    """
-    train_distances = torch.cdist(features.double(), train_features.double())
-    mirror_distances = torch.cdist(features.double(), mirror_features.double())
-    distances = torch.minimum(train_distances, mirror_distances)
-    if train_indices is not None:
-        distances[torch.arange(len(train_indices)), train_indices] = math.inf
-    return _compute_isolation(distances, len(train_features) - 1, features.norm(dim=1))
-
-
-def isolation_in_pixels(
-    images: Tensor, train_images: Tensor, train_indices: Tensor | None = None, *, turns: bool = False
-) -> Tensor:
-    """Returns the isolation of images (n, c, h, w) by their pixels; see `isolation_in_features`."""
-    return find_nearest(images, train_images, train_indices, turns=turns).isolation
-
-
 def find_nearest(
     images: Tensor,
     train_images: Tensor,
     train_indices: Tensor | None = None,
     *,
-    turns: bool = False,
     shifts: int = 3,
     count: int = _NEIGHBOURS,
 ) -> Nearest:
-    """Compares images (n, c, h, w) with training images by their pixels.
+    """Compares square images (n, c, h, w) with training images by their pixels.
 
-    The distance is the minimum over mirroring and over shifts by up to an eighth of the side. Brightness and
-    contrast do not count, or every smooth image would single out the palest photograph of its colour.
-    With `turns`, square images are also tried turned by right angles. More `shifts` miss fewer candidates.
+    The distance is the minimum over `list_turns`, and over shifts by up to an eighth of the side. Brightness
+    and contrast do not count, or every smooth image would single out the palest photograph of its colour.
+    More `shifts` miss fewer candidates. Training images are not compared with their own `train_indices`.
     """
     images = _standardize(images)
     train_images = _standardize(train_images)
     height, width = train_images.shape[2:]
     margin = min(height, width) // 8
-    views = list_turns(images) if turns else [images, images.flip(3)]
+    views = list_turns(images)
     shortlists = _find_shortlists(views, train_images, margin, train_indices, shifts, count)
 
     # The centre of a training image is compared with every window of that size in the image.

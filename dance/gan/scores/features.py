@@ -6,7 +6,6 @@ transformers is optional, and is imported where it is needed.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
 from functools import cached_property
 from importlib.util import find_spec
 from pathlib import Path
@@ -16,18 +15,18 @@ import torch
 import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor, nn
 
-from dance.base.progress import track_progress
 from dance.errors import UnavailableError, remedy
 from dance.gan.common.pretrained import DINOV2, WEIGHTS, locate, normalize_for_imagenet
+from dance.gan.scores.scorer import Features
 
 _FILES = ("config.json", WEIGHTS)
-_BATCH_SIZE = 25
-# Sides in pixels. Images up to MNIST's size get 4 x 4 patches, and others from 5 x 5 to 16 x 16.
-PATCH_SIDE = 14
+BATCH_SIZE = 25
+# Sides in pixels. Images up to MNIST's size get 4 x 4 patches, and others from 5 x 5 to 8 x 8.
+_PATCH_SIDE = 14
 _MNIST_SIDE = 28
 _MNIST_PATCHES = 4
 _MIN_PATCHES = 5
-_MAX_PATCHES = 16
+_MAX_PATCHES = 8
 
 
 def check_judge(network: str | Path = DINOV2) -> Path:
@@ -37,27 +36,43 @@ def check_judge(network: str | Path = DINOV2) -> Path:
     return locate(network, _FILES)
 
 
-class Dinov2:
-    """The network on ``device``. It is found and loaded when it is first needed."""
+class Dinov2(Features):
+    """The network on ``device``, which is found and loaded when it is first needed.
 
-    def __init__(self, device: torch.device | str, name: str | Path = DINOV2) -> None:
+    It sees images at ``side`` pixels, by default those of `choose_side`. The features of each image have a
+    mean square of 1, so scores compare across sites.
+    """
+
+    def __init__(
+        self, device: torch.device | str, name: str | Path = DINOV2, side: int | None = None
+    ) -> None:
+        if side is not None and (side < _PATCH_SIDE or side % _PATCH_SIDE):
+            raise ValueError(
+                f"side: expected a multiple of {_PATCH_SIDE} pixels, such as 70 or 224, got {side}"
+            )
+        self.name = name
+        self.side = side
         self._device = torch.device(device)
-        self._name = name
 
     @cached_property
     def _network(self) -> nn.Module:
         with torch.random.fork_rng(devices=[]), torch.inference_mode(False):
-            return load_dinov2(check_judge(self._name)).to(self._device)
+            return load_dinov2(check_judge(self.name)).to(self._device)
 
-    def extract(self, images: Tensor, side: int, *, shows_progress: bool = False) -> Tensor:
-        """Is `extract_features` for any number of images."""
-        network = self._network  # loaded before the progress bar appears
-        batches: Iterable[Tensor] = torch.split(images, _BATCH_SIZE)
-        if shows_progress:
-            num_batches = math.ceil(len(images) / _BATCH_SIZE)
-            batches = track_progress(batches, num_batches, f"DINOv2 looks at {len(images):,} images")
+    def extract(self, images: Tensor) -> Tensor:
+        if images.dim() != 4 or images.shape[1] not in (1, 3):
+            raise ValueError(
+                f"DINOv2 takes images (n, 1 or 3, height, width), got {tuple(images.shape)}; pass "
+                "gan.evaluate a function or a network as `features`"
+            )
+        side = self.side or choose_side(max(images.shape[2:]))
+        features = []
         with torch.autocast(self._device.type, enabled=False):
-            return torch.cat([extract_features(network, batch, side) for batch in batches])
+            for batch in torch.split(images, BATCH_SIZE):
+                pixels = F.interpolate(round_to_8_bits(batch), (side, side), mode="bilinear", antialias=True)
+                output = self._network(pixel_values=normalize_for_imagenet(pixels).to(self._device))
+                features.append(output.pooler_output.cpu())
+        return F.normalize(torch.cat(features), dim=1) * math.sqrt(features[0].shape[1])
 
 
 def load_dinov2(folder: Path) -> nn.Module:
@@ -86,20 +101,12 @@ def load_dinov2(folder: Path) -> nn.Module:
     return cast(nn.Module, network).eval()
 
 
-def extract_features(network: nn.Module, images: Tensor, side: int) -> Tensor:
-    """Returns the pooled features of a batch in [-1, 1], seen at ``side`` pixels; (n, d), on the CPU."""
-    pixels = F.interpolate(round_to_8_bits(images), (side, side), mode="bilinear", antialias=True)
-    device = next(network.parameters()).device
-    features: Tensor = network(pixel_values=normalize_for_imagenet(pixels).to(device)).pooler_output
-    return features.cpu()
-
-
 def choose_side(image_side: int) -> int:
     """Returns the side at which DINOv2 sees images by default: theirs, in a bounded number of patches."""
     if image_side <= _MNIST_SIDE:
-        return _MNIST_PATCHES * PATCH_SIDE
-    patches = math.ceil(image_side / PATCH_SIDE)
-    return min(max(_MIN_PATCHES, patches), _MAX_PATCHES) * PATCH_SIDE
+        return _MNIST_PATCHES * _PATCH_SIDE
+    patches = math.ceil(image_side / _PATCH_SIDE)
+    return min(max(_MIN_PATCHES, patches), _MAX_PATCHES) * _PATCH_SIDE
 
 
 def round_to_8_bits(images: Tensor) -> Tensor:

@@ -127,10 +127,10 @@ def _train_and_test(
 ) -> float:
     """Trains a new classifier from a fixed seed, and returns its test accuracy."""
     channels, height, width = images.shape[1:]
-    with reproducible(0):
+    with reproducible():
         rng = torch.Generator().manual_seed(0)
         network = FeatureNetwork((channels, height, width), classes)
-        network.to(memory_format=torch.channels_last)  # as in `cached_network`
+        network.to(memory_format=torch.channels_last)  # as in `Classifier`
         images = images.contiguous(memory_format=torch.channels_last)
         batches = [torch.randint(len(images), (_BATCH_SIZE,), generator=rng) for _ in range(_STEPS)]
         losses = (F.cross_entropy(network(images[indices]), labels[indices]) for indices in batches)

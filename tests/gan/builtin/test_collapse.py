@@ -18,9 +18,7 @@ from dance.gan.builtin.output import collapse
 from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.builtin.output.report import read_metrics
 from dance.gan.builtin.run import train
-from dance.gan.scores import evaluator
-from dance.gan.scores.classifier import FeatureNetwork
-from dance.gan.scores.evaluator import NOT_MEASURED, Evaluator
+from dance.gan.scores import classifier
 
 pytestmark = pytest.mark.slow
 
@@ -98,11 +96,11 @@ def test_the_kept_generator_is_the_evaluated_one(algorithm: Any, tmp_path: Path)
 def test_doubts_about_the_fid(
     shape: tuple[int, int, int], accuracy: float | None, words: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(evaluator, "cached_network", lambda *_: (FeatureNetwork(shape, 10).eval(), accuracy))
+    monkeypatch.setattr(classifier, "_load_or_train", lambda *_: accuracy)
     labels = None if accuracy is None else load("digits").labels
     images = torch.zeros(1797, *shape)
     data = ImageData(
         name="own", images=images, labels=labels, test_images=images[:500], test_labels=None, num_classes=10
     )
-    found = Evaluator(data).doubt(replace(NOT_MEASURED, num_images=1000))
+    found = classifier.Classifier(data).doubt(1000)
     assert words in found if words and found else words is found

@@ -15,7 +15,7 @@ from dance import cli
 from dance.data import ImageData, load
 from dance.gan import RunConfig, run
 from dance.gan.builtin.config.named_settings import read_config_file
-from dance.gan.scores.evaluator import Evaluator
+from dance.gan.scores.distances import measure_real_fid
 from dance.gan.scores.usefulness import match_class_shares, usefulness
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
@@ -66,7 +66,6 @@ def test_an_error_in_the_function_ends_the_run(tmp_path: Path) -> None:
 
 def test_half_of_the_real_images_against_the_other_half() -> None:
     data = load("gaussians")
-    evaluator = Evaluator(data, num_images=50)
     points = data.test_images.flatten(1)
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(0)
@@ -77,7 +76,7 @@ def test_half_of_the_real_images_against_the_other_half() -> None:
     one, other = np.cov(a.T), np.cov(b.T)
     mixed = np.sqrt(np.linalg.eigvals(one @ other)).real.sum()
     distance = np.square(a.mean(0) - b.mean(0)).sum() + np.trace(one) + np.trace(other) - 2 * mixed
-    assert evaluator.anchor() == pytest.approx(distance, rel=1e-3, abs=1e-6)
+    assert measure_real_fid(points) == pytest.approx(distance, rel=1e-3, abs=1e-6)
 
 
 @pytest.mark.exhaustive

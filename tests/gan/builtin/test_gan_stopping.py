@@ -22,7 +22,7 @@ from dance.errors import DanceError, NonFiniteError
 from dance.gan import RunConfig, run
 from dance.gan.attached.saving.checkpoint_files import CheckpointFiles
 from dance.gan.builtin.output import checkpoint
-from dance.gan.scores.evaluator import Evaluation, Evaluator
+from dance.gan.scores.scorer import Evaluation, Scorer
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 TINY = RunConfig(
@@ -41,15 +41,15 @@ TINY = RunConfig(
 
 def on_evaluation(monkeypatch: pytest.MonkeyPatch, number: int, happens: Callable[[], Any]) -> None:
     """Let something happen in the middle of an evaluation of the run; counted from 1, two a line."""
-    evaluate, count = Evaluator.evaluate, [0]
+    score, count = Scorer.score, [0]
 
-    def disturbed(self: Evaluator, sample: Any) -> Evaluation:
+    def disturbed(self: Scorer, *summaries: Any) -> Evaluation:
         count[0] += 1
         if count[0] == number:
             happens()
-        return evaluate(self, sample)
+        return score(self, *summaries)
 
-    monkeypatch.setattr(Evaluator, "evaluate", disturbed)
+    monkeypatch.setattr(Scorer, "score", disturbed)
 
 
 def metrics(out: Path) -> list[dict[str, Any]]:

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import copy
 import math
 import multiprocessing
-from collections.abc import Callable
 from copy import deepcopy
 from dataclasses import replace
 from pathlib import Path
@@ -16,9 +14,8 @@ import torch
 from safetensors.torch import load as weights_of
 
 from dance.data import ImageData, load
-from dance.errors import NonFiniteError
-from dance.gan.scores.classifier import SHIPPED, ColourNetwork, FeatureNetwork, _load, features_of
-from dance.gan.scores.evaluator import BATCH, Evaluation, Evaluator
+from dance.gan.scores.classifier import SHIPPED, Classifier, ColourNetwork, FeatureNetwork, _load
+from dance.gan.scores.scorer import Evaluation, Scorer
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -34,39 +31,31 @@ def cache(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def evaluator(digits: ImageData, cache: Path) -> Evaluator:
-    return Evaluator(digits, cache_dir=cache)
+def classifier(digits: ImageData, cache: Path) -> Classifier:
+    return Classifier(digits, cache)
 
 
-def evaluate_real(evaluator: Evaluator) -> Evaluation:
-    """Scores the real images as if they were samples."""
-    real = evaluator._data.test_images
-    batches = iter(real.split(BATCH))
-    twin = copy.copy(evaluator)
-    twin.num_images = len(real)
-    return twin.evaluate(lambda _count: next(batches))
+def score(classifier: Classifier, data: ImageData, images: torch.Tensor) -> Evaluation:
+    scorer = Scorer(classifier)
+    return scorer.score(scorer.summarize([data.test_images]), scorer.summarize(images.split(1000)))
 
 
-def drawn(digits: ImageData, noise: float = 0.0, classes: int = 10) -> Callable[[int], torch.Tensor]:
+def drawn(digits: ImageData, noise: float = 0.0, classes: int = 10, count: int = 10_000) -> torch.Tensor:
     """Real images with noise, only of the first classes: the better the less noise and the more classes."""
     assert digits.labels is not None
     generator = torch.Generator().manual_seed(1)
     images = digits.images[digits.labels < classes]
-
-    def sample(num_images: int) -> torch.Tensor:
-        chosen = images[torch.randint(len(images), (num_images,), generator=generator)]
-        return (chosen + noise * torch.randn(chosen.shape, generator=generator)).clamp(-1, 1)
-
-    return sample
+    chosen = images[torch.randint(len(images), (count,), generator=generator)]
+    return (chosen + noise * torch.randn(chosen.shape, generator=generator)).clamp(-1, 1)
 
 
-def test_classifier_is_right_on_images_it_has_not_seen(evaluator: Evaluator) -> None:
-    assert evaluator.accuracy is not None
-    assert evaluator.accuracy >= 0.98
+def test_classifier_is_right_on_images_it_has_not_seen(classifier: Classifier) -> None:
+    assert classifier.accuracy is not None
+    assert classifier.accuracy >= 0.98
 
 
-def test_counts_and_ranges(evaluator: Evaluator, digits: ImageData) -> None:
-    result = evaluator.evaluate(drawn(digits))
+def test_counts_and_ranges(classifier: Classifier, digits: ImageData) -> None:
+    result = score(classifier, digits, drawn(digits))
     assert result.num_images == 10_000
     assert result.num_real == 1797
     assert result.score is not None
@@ -79,11 +68,11 @@ def test_counts_and_ranges(evaluator: Evaluator, digits: ImageData) -> None:
     assert result.entropy == pytest.approx(math.log(10), abs=0.01)
 
 
-def test_order_by_noise_and_by_missing_classes(evaluator: Evaluator, digits: ImageData) -> None:
-    by_noise = [evaluator.evaluate(drawn(digits, noise)) for noise in (0.0, 0.3, 1.0)]
+def test_order_by_noise_and_by_missing_classes(classifier: Classifier, digits: ImageData) -> None:
+    by_noise = [score(classifier, digits, drawn(digits, noise)) for noise in (0.0, 0.3, 1.0)]
     assert [r.fid for r in by_noise] == sorted(r.fid for r in by_noise)
     assert [r.score for r in by_noise] == sorted((r.score or 0 for r in by_noise), reverse=True)
-    half = evaluator.evaluate(drawn(digits, classes=5))
+    half = score(classifier, digits, drawn(digits, classes=5))
     assert sum(share > 0.02 for share in half.class_histogram) == 5
     assert half.score is not None
     assert 4 < half.score < 6
@@ -91,27 +80,27 @@ def test_order_by_noise_and_by_missing_classes(evaluator: Evaluator, digits: Ima
     assert half.entropy == pytest.approx(math.log(5), abs=0.05)
 
 
-def test_real_images_are_their_own_best(evaluator: Evaluator) -> None:
-    real = evaluate_real(evaluator)
+def test_real_images_are_their_own_best(classifier: Classifier, digits: ImageData) -> None:
+    real = score(classifier, digits, digits.images)
     assert real.fid == pytest.approx(0, abs=1e-6)
     assert real.score is not None
     assert real.score > 9.5
 
 
-def test_features_do_not_depend_on_layout_or_batch(evaluator: Evaluator, digits: ImageData) -> None:
+def test_features_do_not_depend_on_layout_or_batch(classifier: Classifier, digits: ImageData) -> None:
     """Against the same network in double precision, all images at once, channels outermost."""
-    exact = deepcopy(evaluator._network).to(memory_format=torch.contiguous_format).double()
+    exact = deepcopy(classifier.network).to(memory_format=torch.contiguous_format).double()
     with torch.no_grad():
         expected = exact.features(digits.images.double())
-        found = features_of(evaluator._network, digits.images)
+        found = classifier.extract(digits.images)
     assert float((found - expected).abs().max()) < 1e-5 * float(expected.abs().max())
 
 
-def test_fid_is_the_frechet_distance_of_the_features(evaluator: Evaluator, digits: ImageData) -> None:
+def test_fid_is_the_frechet_distance_of_the_features(classifier: Classifier, digits: ImageData) -> None:
     """Against scipy's matrix square root, the textbook form."""
     linalg = pytest.importorskip("scipy.linalg")
-    images = drawn(digits, 0.5)(10_000)
-    network = evaluator._network
+    images = drawn(digits, 0.5)
+    network = classifier.network
     with torch.no_grad():
         fake, real = (network.features(x).double().numpy() for x in (images, digits.images))
     covariances = np.cov(fake.T), np.cov(real.T)
@@ -120,25 +109,19 @@ def test_fid_is_the_frechet_distance_of_the_features(evaluator: Evaluator, digit
     root = linalg.sqrtm((covariances[0] + hair) @ (covariances[1] + hair))
     distance = np.square(fake.mean(0) - real.mean(0)).sum()
     expected = distance + np.trace(covariances[0] + covariances[1] - 2 * root.real)
-    rest = [images]
-
-    def sample(num_images: int) -> torch.Tensor:
-        head, rest[0] = rest[0][:num_images], rest[0][num_images:]
-        return head
-
-    assert evaluator.evaluate(sample).fid == pytest.approx(expected, rel=1e-3)
+    assert score(classifier, digits, images).fid == pytest.approx(expected, rel=1e-3)
 
 
 def test_equal_images_give_equal_results_whatever_threads_and_generator(
-    evaluator: Evaluator, digits: ImageData
+    classifier: Classifier, digits: ImageData
 ) -> None:
     threads = torch.get_num_threads()
-    first = evaluator.evaluate(drawn(digits, 0.3))
+    first = score(classifier, digits, drawn(digits, 0.3))
     torch.manual_seed(99)
     before = torch.random.get_rng_state()
     torch.set_num_threads(2)
     try:
-        assert evaluator.evaluate(drawn(digits, 0.3)) == first
+        assert score(classifier, digits, drawn(digits, 0.3)) == first
         assert torch.get_num_threads() == 2
         assert torch.equal(torch.random.get_rng_state(), before)
     finally:
@@ -149,7 +132,7 @@ def test_training_is_deterministic_and_a_damaged_cache_is_redone(
     tmp_path: Path,
 ) -> None:
     said: list[str] = []
-    first = Evaluator(small(), cache_dir=tmp_path, num_images=100, on_training=said.append)
+    first = Classifier(small(), tmp_path, on_training=said.append)
     (path,) = tmp_path.glob("*.safetensors")
     whole = path.read_bytes()
     weights = weights_of(whole)
@@ -157,13 +140,13 @@ def test_training_is_deterministic_and_a_damaged_cache_is_redone(
         path.write_bytes(damaged)
         said.clear()
         torch.manual_seed(7)  # has no say
-        Evaluator(small(), cache_dir=tmp_path, num_images=100, on_training=said.append)
+        Classifier(small(), tmp_path, on_training=said.append)
         assert len(said) == 2
         again = weights_of(path.read_bytes())
         assert weights.keys() == again.keys()
         assert all(torch.equal(weights[name], again[name]) for name in weights)
     said.clear()
-    cached = Evaluator(small(), cache_dir=tmp_path, num_images=100, on_training=said.append)
+    cached = Classifier(small(), tmp_path, on_training=said.append)
     assert said == []
     assert cached.accuracy == first.accuracy
 
@@ -186,8 +169,8 @@ def small(labels: bool = True, seed: int = 0) -> ImageData:
 
 def _evaluate(folder: str, results: multiprocessing.Queue[tuple[int, Evaluation]]) -> None:
     said: list[str] = []
-    evaluator = Evaluator(small(), cache_dir=Path(folder), num_images=200, on_training=said.append)
-    results.put((len(said), evaluator.evaluate(lambda n: small(seed=5).images[:n])))
+    classifier = Classifier(small(), Path(folder), on_training=said.append)
+    results.put((len(said), score(classifier, small(), small(seed=5).images[:200])))
 
 
 @pytest.mark.exhaustive
@@ -205,17 +188,17 @@ def test_processes_that_ask_at_once_train_once(tmp_path: Path) -> None:
     assert len({repr(result) for _, result in got}) == 1
 
 
-def test_other_data_or_seed_is_another_network(tmp_path: Path) -> None:
-    for data, seed in ((small(), 0), (small(seed=1), 0), (small(), 1)):
-        Evaluator(data, cache_dir=tmp_path, seed=seed, num_images=10)
-    assert len(list(tmp_path.glob("*.safetensors"))) == 3
+def test_other_data_is_another_network(tmp_path: Path) -> None:
+    for data in (small(), small(seed=1), small()):
+        Classifier(data, tmp_path)
+    assert len(list(tmp_path.glob("*.safetensors"))) == 2
 
 
 def test_a_cache_that_cannot_be_written_costs_only_time(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.warns(UserWarning, match="DANCE_CACHE"):
-        evaluator = Evaluator(small(), cache_dir=tmp_path / "file" / "cache", num_images=100)
-    assert evaluator.accuracy is not None
+        classifier = Classifier(small(), tmp_path / "file" / "cache")
+    assert classifier.accuracy is not None
 
 
 @pytest.mark.parametrize("one_class", [False, True])
@@ -224,18 +207,18 @@ def test_images_without_labels_have_an_fid_only(one_class: bool, tmp_path: Path)
     if one_class:  # such as an album in a folder
         zeros = torch.zeros(len(data.images), dtype=torch.int64)
         data = replace(data, labels=zeros, test_labels=zeros, num_classes=1)
-    evaluator = Evaluator(data, cache_dir=tmp_path, num_images=300)
-    result = evaluator.evaluate(lambda n: small(labels=False, seed=2).images[:n])
+    classifier = Classifier(data, tmp_path)
+    result = score(classifier, data, small(labels=False, seed=2).images[:300])
     assert (result.score, result.class_histogram, result.entropy) == (None,) * 3
-    assert evaluator.accuracy is None
-    worse = evaluator.evaluate(lambda n: torch.ones(n, 1, 8, 8))
+    assert classifier.accuracy is None
+    worse = score(classifier, data, torch.ones(300, 1, 8, 8))
     assert 0 <= result.fid < worse.fid
 
 
-def test_kid_is_the_unbiased_mmd_of_the_features(evaluator: Evaluator, digits: ImageData) -> None:
-    """Against the formula (Binkowski et al. 2018, eq. 4) on all images at once; 20 subsets estimate that."""
-    images = drawn(digits, 0.7)(2000)
-    network = evaluator._network
+def test_kid_is_the_unbiased_mmd_of_the_features(classifier: Classifier, digits: ImageData) -> None:
+    """Against the formula (Binkowski et al. 2018, eq. 4) on all images at once."""
+    images = drawn(digits, 0.7, count=2000)
+    network = classifier.network
     with torch.no_grad():
         x, y = (network.features(part).double() for part in (digits.images, images))
 
@@ -246,19 +229,12 @@ def test_kid_is_the_unbiased_mmd_of_the_features(evaluator: Evaluator, digits: I
         return (values.sum() - values.trace()) / (len(values) * (len(values) - 1))
 
     expected = mean_off_diagonal(kernel(x, x)) + mean_off_diagonal(kernel(y, y)) - 2 * kernel(x, y).mean()
-    rest = [images]
-
-    def sample(num_images: int) -> torch.Tensor:
-        head, rest[0] = rest[0][:num_images], rest[0][num_images:]
-        return head
-
-    few = Evaluator.__new__(Evaluator)
-    few.__dict__ |= evaluator.__dict__ | {"num_images": 2000}
-    assert few.evaluate(sample).kid == pytest.approx(expected.item(), rel=0.1)
-    assert evaluate_real(evaluator).kid == pytest.approx(0, abs=0.05 * expected.item())
+    assert score(classifier, digits, images).kid == pytest.approx(
+        expected.item(), rel=1e-4
+    )  # of float32 features
 
 
-def test_points_are_counted_by_mode(tmp_path: Path) -> None:
+def test_points_are_counted_by_mode() -> None:
     """Three modes of eight, one of them under 2 %, and a tenth of all points between the modes."""
     data = load("gaussians")
     assert data.centres is not None
@@ -266,35 +242,26 @@ def test_points_are_counted_by_mode(tmp_path: Path) -> None:
     points = torch.cat([data.centres[k].expand(n, 2) for k, n in counts.items()])
     points = torch.cat([points, torch.zeros(100, 2)]).view(-1, 1, 1, 2)
     points[:500, 0, 0, 0] += 3.9 * data.deviation  # still near its mode
-    rest = [points]
-
-    def sample(num_images: int) -> torch.Tensor:
-        head, rest[0] = rest[0][:num_images], rest[0][num_images:]
-        return head
-
-    found = Evaluator(data, cache_dir=tmp_path, num_images=1000).evaluate(sample)
+    found = score(Classifier(data), data, points)
     assert (found.modes, found.score) == (2, None)
     assert found.near == pytest.approx(0.9)
     assert found.class_histogram is not None
     assert found.class_histogram[3] == pytest.approx(0.385, abs=0.101)
-    real = evaluate_real(Evaluator(data, cache_dir=tmp_path, num_images=1000))
+    real = score(Classifier(data), data, data.test_images)
     assert real.modes == 8
     assert real.near == pytest.approx(1 - math.exp(-8), abs=6e-4)  # of a plane Gaussian within 4 deviations
     assert real.fid == pytest.approx(0, abs=1e-6)
 
 
-def test_bad_images_are_named(evaluator: Evaluator, digits: ImageData, tmp_path: Path) -> None:
-    with pytest.raises(NonFiniteError, match="diverged"):
-        evaluator.evaluate(lambda n: torch.full((n, 1, 8, 8), math.nan))
-    with pytest.raises(ValueError, match=r"\(1, 8, 8\).*\(1, 9, 9\)"):
-        evaluator.evaluate(lambda n: torch.zeros(n, 1, 9, 9))
-    with pytest.raises(ValueError, match="at least 2"):
-        Evaluator(digits, num_images=1, cache_dir=tmp_path)
+def test_tiny_images_are_refused(digits: ImageData, tmp_path: Path) -> None:
     tiny = replace(digits, images=torch.zeros(9, 1, 2, 2), test_images=torch.zeros(9, 1, 2, 2))
     with pytest.raises(ValueError, match="too small"):
-        Evaluator(tiny, cache_dir=tmp_path)
-    # and it still works afterwards
-    assert evaluate_real(evaluator).fid == pytest.approx(0, abs=1e-6)
+        Classifier(tiny, tmp_path)
+
+
+def test_two_images_have_an_fid_but_no_kid(classifier: Classifier, digits: ImageData) -> None:
+    found = score(classifier, digits, digits.images[:2])
+    assert (found.fid > 0, found.kid, found.coverage) == (True, None, None)
 
 
 @pytest.mark.parametrize(
@@ -321,10 +288,9 @@ def test_the_network_of_the_package_is_taken_and_gives_the_fid_it_gave_elsewhere
 ) -> None:
     """A network trained here would give another FID: unlike CPUs end training with unlike weights."""
     said: list[str] = []
-    evaluator = Evaluator(digits, cache_dir=tmp_path, num_images=1797, on_training=said.append)
+    classifier = Classifier(digits, tmp_path, on_training=said.append)
     assert (said, list(tmp_path.iterdir())) == ([], [])
-    mirrored = iter(torch.split(digits.images.flip(3), 1000))
-    result = evaluator.evaluate(lambda _: next(mirrored))
+    result = score(classifier, digits, digits.images.flip(3))
     assert result.fid == pytest.approx(208.513, rel=1e-3)  # features round otherwise on another CPU
     assert result.score == pytest.approx(5.979, rel=1e-3)
 
@@ -335,15 +301,7 @@ def test_scoring_leaves_the_random_state_of_training_alone(monkeypatch: pytest.M
     gpu_seeds: list[int] = []
     monkeypatch.setattr(torch.cuda, "manual_seed_all", gpu_seeds.append)
     before = torch.get_rng_state()
-    with reproducible(5):
-        assert torch.equal(torch.rand(3), torch.rand(3, generator=torch.Generator().manual_seed(5)))
+    with reproducible():
+        assert torch.equal(torch.rand(3), torch.rand(3, generator=torch.Generator().manual_seed(0)))
     assert torch.equal(torch.get_rng_state(), before)
     assert gpu_seeds == []
-
-
-def test_the_pickled_state_of_an_earlier_evaluator_loads(evaluator: Evaluator) -> None:
-    state = dict(vars(evaluator))
-    state["_real"] = state.pop("_real_features")
-    loaded = Evaluator.__new__(Evaluator)
-    loaded.__setstate__(state)
-    assert loaded.anchor() == evaluator.anchor()

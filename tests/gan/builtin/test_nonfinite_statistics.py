@@ -20,7 +20,7 @@ def test_a_run_saves_resumes_and_reports(
 ) -> None:
     monkeypatch.setattr("dance.gan.skew.skew", lambda *_: float(statistic))
     monkeypatch.setattr("dance.gan.builtin.output.collapse.variety", lambda _: float(statistic))
-    monkeypatch.setattr("dance.gan.scores.evaluator.Evaluator.anchor", lambda _: float(statistic))
+    monkeypatch.setattr("dance.gan.builtin.output.folder.measure_real_fid", lambda _: float(statistic))
     monkeypatch.chdir(tmp_path)
     flags = "--simulate --layout adaptive --d-nodes 2 --acgan.sync-period 2 --acgan.switch-after 8"
     assert main(f"train {flags} --rounds 6 --evaluate-images 20 --out run".split()) == 0

@@ -27,7 +27,7 @@ CONFIG = RunConfig(
 @pytest.fixture(autouse=True)
 def _with_images(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("dance.gan.builtin.output.folder.Evaluator", lambda *_, **__: None)  # which trains
+    monkeypatch.setattr("dance.gan.builtin.output.folder.Classifier", lambda *_, **__: None)  # which trains
     Path(CONFIG.data).mkdir()
     for number in range(160):
         Image.fromarray(np.full((8, 8), GREY, np.uint8)).save(f"{CONFIG.data}/Miller-{number}.png")

@@ -18,7 +18,7 @@ from dance.gan.fitting.outputs import export_generator, save_generator
 from dance.gan.fitting.report import Report
 from dance.gan.fitting.sharing import Sender
 from dance.gan.scores.at_sites.table import Scores, SiteScores
-from dance.gan.scores.judge import Judgement
+from dance.gan.scores.scorer import Evaluation
 from dance.gan.styled.pairs import Pairs
 from dance.gan.styled.students import Student, Symmetry
 
@@ -93,7 +93,7 @@ def test_the_run_keeps_no_picture_and_its_best_generator_is_an_earlier_one():
 def test_a_judged_run_of_dance_train_is_refused_too():
     scores = {"kid": 0.1, "kid_error": 0.1, "coverage": 0.9, "recall": 0.9, "feature_copies": None}
     RUN.mkdir()
-    row = asdict(Judgement(copies=0.5, num_images=1000, **scores))
+    row = asdict(Evaluation(copies=0.5, num_images=1000, **scores))
     (RUN / "evaluation.json").write_text(json.dumps({"rows": {"run": row}}))
     with pytest.raises(ValueError, match="50% of its samples copy"):
         load_generator(RUN)

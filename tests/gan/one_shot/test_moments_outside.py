@@ -84,7 +84,7 @@ def test_only_the_sums_depend_on_private_images(
 
     monkeypatch.setattr(SimulatedExchange, "deliver", recorded)
     monkeypatch.setattr(moments, "Node", node)
-    monkeypatch.setattr(run_folder, "Evaluator", no_scores)
+    monkeypatch.setattr(run_folder, "Classifier", no_scores)
     monkeypatch.setattr(os, "urandom", bytes)  # for the name of the run
     monkeypatch.setattr(time, "perf_counter", lambda: 0.0)
     found = []

@@ -225,7 +225,7 @@ def test_test_images_are_shown_only_where_they_are_marked_as_public(
     partition: str, public: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     evaluated_on: list[torch.Tensor] = []
-    monkeypatch.setattr(run_folder, "Evaluator", lambda real, **_: evaluated_on.append(real.images))
+    monkeypatch.setattr(run_folder, "Classifier", lambda real, **_: evaluated_on.append(real.images))
     config = replace(CONFIG, partition=partition, public_test=public)
     if partition == "iid":
         own, test = np.load("photos/node-1/a.npz"), np.load("photos/test/a.npz")

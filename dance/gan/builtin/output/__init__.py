@@ -6,5 +6,4 @@ collapse                        the best generator, and one that has collapsed
 checkpoint, finished, trained   the files of a round, the generator in those of node 0, its loading and export
 progress, following, commands   the line of an evaluation, live evaluations, and recommended commands
 migration                       the metadata of earlier releases
-judging                         `evaluate`, which scores by DINOv2
 """

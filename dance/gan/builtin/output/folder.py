@@ -31,13 +31,15 @@ from dance.gan.builtin.stopping import Stop
 from dance.gan.common.pictures import are_points, beside_png, column_names, columns_for, scatter_png
 from dance.gan.common.settings import PRIVATE
 from dance.gan.common.torch_defaults import rng, seeded
-from dance.gan.scores.classifier import BATCH
-from dance.gan.scores.evaluator import Evaluation, Evaluator
+from dance.gan.scores.classifier import Classifier
+from dance.gan.scores.distances import measure_real_fid
+from dance.gan.scores.scorer import Evaluation, Scorer
 from dance.gan.scores.usefulness import MAX_TRAIN_IMAGES, membership, usefulness
 
 _ACCURACY_ROUNDS = 1000  # from which a run ends with a classifier trained on its samples
 _IMAGES = 100  # in samples.png
 _POINTS = 2000  # likewise, for data in the plane
+_BATCH_SIZE = 1000  # images that are summarized together
 _ROWS = 8  # beside real images
 # Fields of metrics.jsonl that summary.json has under other names, or leaves out.
 _NOT_SUMMARISED = {"round", "wall_s", "bytes_sent_by_node", "d_loss", "g_loss", "link_rate_mbps", "entropy"}
@@ -67,8 +69,11 @@ class RunFolder(RunWriter):
         self.stop = stop
         self.score_data = scored
         self.picture_data = shown
-        self.evaluator = None if scored is None else _evaluator(config, scored)
-        self.fid_real = None if self.evaluator is None else self.evaluator.anchor()
+        self.classifier = None if scored is None else _load_classifier(scored)
+        self.fid_real = None
+        if scored is not None and self.classifier is not None:
+            self._real = Scorer(self.classifier).summarize(torch.split(scored.test_images, _BATCH_SIZE))
+            self.fid_real = measure_real_fid(self._real.features)
         self.evaluation: Evaluation | None = None
         self.last_line: dict[str, Any] = {}
         self.evaluated_round = -1
@@ -93,10 +98,10 @@ class RunFolder(RunWriter):
                 samples = self._draw_latest(generator, rounds_done)
                 self.last_line["variety"] = collapse.variety(samples)
         try:
-            if generator is not None and self.evaluator is not None:
-                self._add_scores(self.evaluator, generator)
+            if generator is not None and self.classifier is not None:
+                self._add_scores(self.classifier, generator)
                 if final:
-                    self.last_line |= self._measure_accuracy(self.evaluator, generator, rounds_done)
+                    self.last_line |= self._measure_accuracy(self.classifier, generator, rounds_done)
         except KeyboardInterrupt:
             if final:
                 self.stopped = True
@@ -189,24 +194,25 @@ class RunFolder(RunWriter):
             except DanceError as error:  # a full disk
                 say(f"the best generator so far is not kept: {error}")
 
-    def _add_scores(self, evaluator: Evaluator, generator: FinishedGenerator) -> None:
+    def _add_scores(self, classifier: Classifier, generator: FinishedGenerator) -> None:
         """Adds the scores of the generator and of its raw version to `last_line`, with any caveat."""
+        scorer = Scorer(classifier)
         with self.stop.allow_interruption():
-            evaluation = self._score(evaluator, generator, raw=False)
-            raw_evaluation = self._score(evaluator, generator, raw=True) if generator.has_raw else evaluation
+            evaluation = self._score(scorer, generator, raw=False)
+            raw_evaluation = self._score(scorer, generator, raw=True) if generator.has_raw else evaluation
         self.evaluation = evaluation
         self.last_line |= scores(evaluation, raw_evaluation, self.fid_real)
-        doubt = evaluator.doubt(evaluation)
-        if doubt:
+        if doubt := classifier.doubt(evaluation.num_images):
             self.last_line["fid_doubt"] = doubt
 
-    def _score(self, evaluator: Evaluator, generator: FinishedGenerator, *, raw: bool) -> Evaluation:
-        """Samples all images at once, and hands them to the evaluator batch by batch."""
-        batches = iter(torch.split(generator.sample(evaluator.num_images, raw=raw), BATCH))
-        return evaluator.evaluate(lambda _: next(batches))
+    def _score(self, scorer: Scorer, generator: FinishedGenerator, *, raw: bool) -> Evaluation:
+        images = generator.sample(self.config.evaluate_images, raw=raw)
+        if not images.isfinite().all():
+            raise NonFiniteError("the generated images hold NaN or infinity: training has diverged")
+        return scorer.score(self._real, scorer.summarize(torch.split(images, _BATCH_SIZE)))
 
     def _measure_accuracy(
-        self, evaluator: Evaluator, generator: FinishedGenerator, rounds_done: int
+        self, classifier: Classifier, generator: FinishedGenerator, rounds_done: int
     ) -> dict[str, float]:
         """Returns the test accuracy of a classifier trained on samples, and the membership test."""
         config = self.config
@@ -218,7 +224,7 @@ class RunFolder(RunWriter):
         try:
             with self.stop.allow_interruption():
                 images = generator.sample(2 * MAX_TRAIN_IMAGES)  # of which some classes may be rare
-                labels = evaluator.labelled(images)
+                labels = classifier.predict(images)
                 if labels is None:
                     return {}
                 if config.conditional:
@@ -282,10 +288,10 @@ class RunFolder(RunWriter):
             self.samples(rows, "interpolation.png", STEPS)
 
 
-def _evaluator(config: RunConfig, real: ImageData) -> Evaluator | None:
-    """Returns the evaluator; None if it cannot be built, and the run continues without scores."""
+def _load_classifier(real: ImageData) -> Classifier | None:
+    """Returns None if it cannot be built, and the run continues without scores."""
     try:
-        return Evaluator(real, num_images=config.evaluate_images, on_training=say)
+        return Classifier(real, on_training=say)
     except ImportError:  # it takes a minute to install what is missing, and nothing is lost yet
         raise
     except Exception as error:

@@ -16,7 +16,7 @@ from dance.distributed.exchange import Count, Meters, Traffic
 from dance.gan.builtin.config import HUB, RunConfig
 from dance.gan.builtin.output.commands import RUN
 from dance.gan.builtin.process import say
-from dance.gan.scores.evaluator import NOT_MEASURED, Evaluation
+from dance.gan.scores.scorer import Evaluation
 
 # The kinds in summary.json, where they are not the engine's kinds of tensors.
 KINDS = {"sample": "image", "discriminator": "gossip", "swap": "model"}
@@ -123,7 +123,7 @@ def make_line(rows: Sequence[Row], config: RunConfig, rounds_done: int, seconds:
         "g_loss": fmean(pair[1] for pair in losses) if losses else None,
         "codecs": {kind: " ".join(names) for kind, names in sorted(codecs.items())},
         "link_rate_mbps": {link: rate for row in rows for link, rate in row["rates"].items()},
-        **scores(NOT_MEASURED, NOT_MEASURED, None),
+        **scores(Evaluation(), Evaluation(), None),
     }
 
 

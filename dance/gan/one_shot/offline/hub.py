@@ -42,7 +42,7 @@ from dance.gan.one_shot.offline.node_plan import index_by_name, read_generator, 
 from dance.gan.one_shot.offline.private import KIND as PRIVATE
 from dance.gan.one_shot.offline.private import merge_private
 from dance.gan.one_shot.private.terms import describe_guarantee
-from dance.gan.scores.evaluator import Evaluation
+from dance.gan.scores.scorer import Evaluation
 
 _DIGEST_LENGTH = 16  # in the names of the copies of files without a plan
 

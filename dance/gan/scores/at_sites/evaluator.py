@@ -20,15 +20,16 @@ from dance.gan.common.torch_defaults import plain_torch, seeded, use_eval_mode
 from dance.gan.noise.sectors import Sectors
 from dance.gan.scores.at_sites.board import Board
 from dance.gan.scores.at_sites.images import BlankBatches, find_images, iterate_batches
-from dance.gan.scores.at_sites.summary import Summarizer, Summary
-from dance.gan.scores.at_sites.table import Scores, SiteScores, score_site
+from dance.gan.scores.at_sites.table import Scores, SiteScores, make_site_scores
 from dance.gan.scores.copies import MIN_RELIABLE_IMAGES
 from dance.gan.scores.distances import MIN_IMAGES
+from dance.gan.scores.scorer import Scorer, Summary
 
 _HUB = 0
 _SEED = 0xE7A1  # equal inputs in each evaluation make the scores compare over time
 _MAX_COUNT = 5000
 _ANSWER_S = 600.0  # a question or an answer may take that long without a warning
+_RANGE_MARGIN = 0.25  # resizing and noise may overshoot a little
 _NOISE_PEAKS = (0.1, 10.0)  # float16 keeps three digits of a tensor whose largest value is between these
 
 
@@ -40,14 +41,14 @@ class SampleOrder(NamedTuple):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Evaluation:
+class Task:
     """The arguments of `AttachedGan.evaluate`."""
 
     held_out: object
     train: object
     inputs: Callable[[Any], object] | None
     generator: nn.Module
-    summarizer: Summarizer
+    scorer: Scorer
     count: int
     share: bool
 
@@ -59,7 +60,7 @@ class Evaluation:
             )
         if not MIN_IMAGES <= self.count <= _MAX_COUNT:
             raise ValueError(f"attach: expected a count of {MIN_IMAGES} to {_MAX_COUNT}, got {self.count}")
-        black, white = self.summarizer.value_range
+        black, white = self.scorer.value_range
         if not -math.inf < black < white < math.inf:
             raise ValueError(f"attach: expected value_range to be (black, white), got ({black}, {white})")
 
@@ -86,7 +87,7 @@ class Evaluator:
         self._reported_purposes: set[str] = set()
 
     @torch.no_grad()
-    def evaluate(self, task: Evaluation, moment: Moment) -> Scores:
+    def evaluate(self, task: Task, moment: Moment) -> Scores:
         if not moment.nodes:
             return Scores(moment.step, {})
         with seeded(_SEED + self._rank, moment.device):
@@ -123,7 +124,7 @@ class Evaluator:
             list(board.receive(sites, "receipt"))
             return answers
 
-    def _evaluate_together(self, task: Evaluation, moment: Moment, board: Board) -> Scores:
+    def _evaluate_together(self, task: Task, moment: Moment, board: Board) -> Scores:
         leader, *followers = moment.nodes
         if self._is_served and self._rank != _HUB:
             own = self._score(task, moment, partial(_fetch_summary, board))
@@ -144,26 +145,33 @@ class Evaluator:
         return Scores(moment.step, _read_rows(rows), own)
 
     def _score(
-        self, task: Evaluation, moment: Moment, draw: Callable[[SampleOrder], Summary | None]
+        self, task: Task, moment: Moment, draw: Callable[[SampleOrder], Summary | None]
     ) -> SiteScores | None:
         """Calls ``draw`` once; with an order of no calls if this rank has nothing to score."""
         task.check()
         blanks = BlankBatches()
-        real = task.summarizer.summarize(_read_held_out(task, blanks))
-        if real is not None and len(real.features) < MIN_IMAGES:
-            self._report_too_few(f"{len(real.features)} held-out images", "for scores", MIN_IMAGES)
-            real = None
-        calls = [] if real is None else _make_calls(task, moment, blanks)
+        real = task.scorer.summarize(_read_held_out(task, blanks))
+        num_real = len(real.features)
+        if 0 < num_real < MIN_IMAGES:
+            self._report_too_few(f"{num_real} held-out images", "for scores", MIN_IMAGES)
+        calls = _make_calls(task, moment, blanks) if num_real >= MIN_IMAGES else []
         fake = draw(SampleOrder(calls, blanks.shape[1:]))
-        if real is None or fake is None:
+        if fake is None:
             return None
-        train_thumbnails = None if real.thumbnails is None else self._read_train(task)
+        if real.features.shape[1] != fake.features.shape[1]:
+            raise ValueError(
+                f"attach: gan.evaluate has {real.features.shape[1]} features of a real image, but "
+                f"{fake.features.shape[1]} of a sample; pass the same `features` at all ranks"
+            )
+        train = None if real.thumbnails is None else self._read_train(task)
+        if train is not None and fake.thumbnails is not None and train.shape[1:] != fake.thumbnails.shape[1:]:
+            raise ValueError("attach: gan.evaluate needs the images of `train` in the size of the samples")
         with plain_torch():
-            return score_site(real, fake, train_thumbnails)
+            return make_site_scores(task.scorer.score(real, fake, train))
 
-    def _read_train(self, task: Evaluation) -> Tensor | None:
+    def _read_train(self, task: Task) -> Tensor | None:
         batches = map(find_images, iterate_batches(task.train))
-        thumbnails = [task.summarizer.make_thumbnails(images) for images in batches]
+        thumbnails = [task.scorer.make_thumbnails(images) for images in batches]
         count = sum(map(len, thumbnails))
         if task.train is not None and count < MIN_RELIABLE_IMAGES:
             self._report_too_few(f"{count} training images", "to test for copies", MIN_RELIABLE_IMAGES)
@@ -177,7 +185,7 @@ class Evaluator:
             )
 
 
-def _make_calls(task: Evaluation, moment: Moment, blanks: BlankBatches) -> list[object]:
+def _make_calls(task: Task, moment: Moment, blanks: BlankBatches) -> list[object]:
     assert task.inputs is not None
     calls = []
     with _keep_sectors(moment.sectors, batch_size=blanks.shape[0]):
@@ -208,7 +216,7 @@ def _keep_sectors(sectors: Sectors, batch_size: int) -> Iterator[None]:
         sectors.shapes = shapes
 
 
-def _serve(task: Evaluation, moment: Moment, board: Board, sites: Sequence[int]) -> None:
+def _serve(task: Task, moment: Moment, board: Board, sites: Sequence[int]) -> None:
     task.check()
     for site, fields in board.receive(sites, "inputs"):
         if fields is None:
@@ -224,18 +232,31 @@ def _serve(task: Evaluation, moment: Moment, board: Board, sites: Sequence[int])
             board.send(site, "summary", [unit, (summary.features / unit).half(), *summary[1:]])
 
 
-def _draw(task: Evaluation, moment: Moment, order: SampleOrder) -> Summary | None:
+def _draw(task: Task, moment: Moment, order: SampleOrder) -> Summary | None:
+    if not order.calls:
+        return None
     with seeded(_SEED - 1, moment.device), use_eval_mode(task.generator):
-        return task.summarizer.summarize(_generate(task.generator, order, task.count))
+        return task.scorer.summarize(_generate(task.generator, order, task.count))
 
 
-def _read_held_out(task: Evaluation, blanks: BlankBatches) -> Iterator[Tensor]:
+def _read_held_out(task: Task, blanks: BlankBatches) -> Iterator[Tensor]:
     for batch in iterate_batches(task.held_out):
         images = find_images(batch)
         if len(images):
-            task.summarizer.check_real(images)
+            _check_real(task.scorer, images)
             blanks.add(batch)
             yield images
+
+
+def _check_real(scorer: Scorer, images: Tensor) -> None:
+    """Raises ValueError for real images that clipping would spoil."""
+    if not images.isfinite().all():
+        raise ValueError("attach: gan.evaluate got real images with NaN or infinity; fill those pixels")
+    if images.dim() == 4 and scorer.scale(images).abs().max() > 1 + _RANGE_MARGIN:
+        raise ValueError(
+            f"attach: gan.evaluate got real images from {float(images.min()):g} to {float(images.max()):g}, "
+            f"but value_range is {scorer.value_range}; pass the values of black and white at all ranks"
+        )
 
 
 def _generate(generator: nn.Module, order: SampleOrder, count: int) -> Iterable[Tensor]:

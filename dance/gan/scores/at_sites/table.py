@@ -7,15 +7,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from statistics import fmean
 
-import torch
-from torch import Tensor
-
 from dance.base.write_text import format_rows
-from dance.gan.scores.at_sites.summary import Summary
-from dance.gan.scores.copies import MIN_RELIABLE_IMAGES, estimate_share_error, find_copies
-from dance.gan.scores.distances import measure_colour_gap, measure_equal_coverage, measure_kid
-
-_MAX_KID_IMAGES = 5000  # its memory is quadratic
+from dance.gan.scores.copies import estimate_share_error
+from dance.gan.scores.scorer import MAX_THUMBNAILS, Evaluation
 
 
 @dataclass(frozen=True)
@@ -120,38 +114,19 @@ def _combine_errors(errors: Sequence[float]) -> float:
     return math.hypot(*errors) / len(errors)
 
 
-def score_site(real: Summary, fake: Summary, train_thumbnails: Tensor | None) -> SiteScores:
-    if real.features.shape[1] != fake.features.shape[1]:
-        raise ValueError(
-            f"attach: gan.evaluate has {real.features.shape[1]} features of a real image, but "
-            f"{fake.features.shape[1]} of a sample; pass the same `features` at all ranks"
-        )
-    if not fake.features.isfinite().all():
-        return SiteScores(math.inf, 0.0, 0.0, 0.0, None, None, None)
-    reals = _choose_rows(real.features, _MAX_KID_IMAGES).double()
-    fakes = _choose_rows(fake.features, _MAX_KID_IMAGES).double()
-    kid, kid_error = measure_kid(reals, fakes)
-    coverage = measure_equal_coverage(reals, fakes)
-    colour = None
-    if real.colours is not None and fake.colours is not None:
-        colour = measure_colour_gap(real.colours, fake.colours)
-    copies = None
-    copies_error = None
-    if fake.thumbnails is not None and train_thumbnails is not None:
-        copies = _measure_copies(fake.thumbnails, train_thumbnails)
-        copies_error = None if copies is None else estimate_share_error(copies, len(fake.thumbnails))
-    coverage_error = estimate_share_error(coverage, len(reals))
-    return SiteScores(kid, kid_error, coverage, coverage_error, colour, copies, copies_error)
-
-
-def _choose_rows(rows: Tensor, count: int) -> Tensor:
-    """Returns up to ``count`` rows in a fixed random order, as images often come sorted by class."""
-    return rows[torch.randperm(len(rows), generator=torch.Generator().manual_seed(0))[:count]]
-
-
-def _measure_copies(thumbnails: Tensor, train_thumbnails: Tensor) -> float | None:
-    if len(train_thumbnails) < MIN_RELIABLE_IMAGES:
+def make_site_scores(scores: Evaluation) -> SiteScores | None:
+    """Returns the scores that a site may share; None if there were too few images for them."""
+    if scores.kid is None or scores.kid_error is None or scores.coverage is None:
         return None
-    if thumbnails.shape[1:] != train_thumbnails.shape[1:]:
-        raise ValueError("attach: gan.evaluate needs the images of `train` in the size of the samples")
-    return float(find_copies(thumbnails / 127.5 - 1, train_thumbnails / 127.5 - 1).double().mean())
+    coverage_error = estimate_share_error(scores.coverage, scores.num_real)
+    num_thumbnails = min(scores.num_images, MAX_THUMBNAILS)
+    copies_error = None if scores.copies is None else estimate_share_error(scores.copies, num_thumbnails)
+    return SiteScores(
+        scores.kid,
+        scores.kid_error,
+        scores.coverage,
+        coverage_error,
+        scores.colour,
+        scores.copies,
+        copies_error,
+    )
