@@ -32,6 +32,7 @@ from released import (
     patches,
     policies,
     repeats,
+    run_states,
     runs,
     states,
     trainers,
@@ -41,6 +42,8 @@ from tiers import slow_except
 from trainers import at_ranks
 
 import dance
+from dance.gan.builtin.output import checkpoint
+from dance.gan.one_shot import container
 from dance.patches import Follower, Publisher, apply
 
 pytestmark = [pytest.mark.processes, pytest.mark.released]
@@ -157,6 +160,24 @@ def test_experts_go_on(run: str) -> None:
     assert generators.dance("train", "--resume", run, "--rounds", 10) == 0
     assert Path(run, "metrics.jsonl").read_text().startswith(before)
     assert json.loads(Path(run, "summary.json").read_text())["rounds"] == 10
+
+
+@pytest.mark.usefixtures("one_thread")
+def test_an_offline_expert_goes_on_from_its_flat_vectors(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Up to version 0.13 its file was that of an expert in a run, and named its plan."""
+    monkeypatch.chdir(shutil.copytree(ROOT / "0.13.0" / "generators", tmp_path / "generators"))
+    generators.write_photos()
+    [file] = Path("experts").glob("checkpoints/round-*/node-001.safetensors")
+    old = checkpoint.load(file.parent, 1)
+    meta = {**old.meta, "algorithm": {"plan": container.read("node-1.plan").digest}}
+    tensors = {name: x for name, x in old.tensors.items() if not name.startswith("plan.")}  # by features
+    checkpoint.save(Path("node-1.run", "checkpoints"), 0, tensors, meta, round=old.round)
+    assert generators.dance("by-hand", "train", "--data", "photos/node-1", "--plan", "node-1.plan") == 0
+    resumed = run_states.read_present(Path("node-1.run"))[1]
+    for name in ("w", "theta", "ema.average", "g_solver.v", "d_solver.m"):
+        assert torch.equal(resumed[name], old.tensors[name]), name
 
 
 def read_mixture(run: str) -> list[torch.Tensor]:

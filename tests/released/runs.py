@@ -8,7 +8,7 @@ from pathlib import Path
 
 import numpy as np
 from PIL import Image
-from released import contents
+from released import contents, run_states
 from released.generators import dance
 
 from dance.gan import AcganConfig, RunConfig, load_generator, run
@@ -61,9 +61,8 @@ def find_losses(folder: Path, again: Path) -> list[str]:
     rounds = int(newest.name.removeprefix("round-"))
     shutil.copytree(folder, again)
     assert dance("train", "--resume", again, "--rounds", rounds) == 0
-    return contents.find_losses(_read_nodes(newest), _read_nodes(again / "checkpoints" / newest.name))
-
-
-def _read_nodes(folder: Path) -> contents.Leaves:
-    states = {path.stem: contents.read(path) for path in folder.glob("node-*.safetensors")}
-    return contents.list_leaves(states)
+    stored = {path.stem: contents.read(path) for path in newest.glob("node-*.safetensors")}
+    loaded = {f"node-{rank:03}": state for rank, state in run_states.read_present(again).items()}
+    loaded["node-000"] = contents.read(again / "checkpoints" / newest.name / "node-000.safetensors")
+    loaded["plans"] = [contents.read(path)["objects"]["plan"] for path in again.rglob("rank-*.safetensors")]
+    return contents.find_losses(contents.list_leaves(stored), contents.list_leaves(loaded))

@@ -6,7 +6,7 @@
     training, simulate           the loop on `attach`, and the same for all nodes in one process
     recipes, adaptive, hub       the variants as arguments of `attach`, their switch, and the hub's modules
     step, d_node, painting       one round of a GAN
-    optimizers, flat_state       its optimizers, and its state as named tensors
+    optimizers                   its optimizers, and the moving average
     session, pauses              what a process knows of its run, and its reports between two epochs
     meeting, notices, stopping   how the processes agree on the run, and stop it together
     output, compare              the run's folder and its generator, and comparisons of runs

@@ -2,6 +2,13 @@
 
 Weights, moving averages, the optimizers' moments and the round carry over, and so do the residuals of
 averaged models. Gossip had none: what its codec had left out is in the weights. The old files are only read.
+They have these tensors, in which weights and moments are flat vectors:
+
+    w, g_state.*, sketch.NODE.*   the generator's weights, its other tensors, and a painter's Gaussians
+    ema.average, ema.rounds       the moving average
+    theta, d_state.*              the discriminator
+    g_solver.*, d_solver.*        the moments `m` and `v`, Muon's `momentum`, and the `count` of steps
+    plan.*                        an expert's summary, and the weights of its clusters
 """
 
 from __future__ import annotations
@@ -12,17 +19,25 @@ from typing import cast
 
 import torch
 from torch import Tensor, nn
+from torch.optim import SGD, Optimizer
 
 from dance.distributed.exchange import Traffic
 from dance.gan.attached import AttachedGan
 from dance.gan.attached.base.rules import Layout
 from dance.gan.attached.saving.checkpoint_files import CheckpointFiles
-from dance.gan.attached.saving.outside import Progress, save_rank
+from dance.gan.attached.saving.outside import Players, Progress, save_rank
 from dance.gan.builtin.adaptive import find_switch_round
 from dance.gan.builtin.config import RunConfig
-from dance.gan.builtin.flat_state import load_generator, load_optimizer
-from dance.gan.builtin.models.state import D_STATE, G_STATE, add_prefix, strip_prefix
-from dance.gan.builtin.models.weights import list_trained, load_weights
+from dance.gan.builtin.models.weights import (
+    G_STATE,
+    SKETCHES,
+    list_trained,
+    load_weights,
+    split_weights,
+    strip_prefix,
+    unflatten_fits,
+)
+from dance.gan.builtin.optimizers import MatrixMuon
 from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.output.usage import Usage
 from dance.gan.builtin.process import say
@@ -41,7 +56,23 @@ def migrate_run(
     for rank in ranks:
         node = checkpoint.find_earlier_node(config, rank)
         if node in checkpoint.nodes_of(folder):
-            _migrate_rank(folder, checkpoint.load(folder, node), config, rank, target, image_shape)
+            migrate = migrate_expert if config.algorithm == "experts" else _migrate_rank
+            migrate(folder, checkpoint.load(folder, node), config, rank, target, image_shape)
+
+
+def migrate_expert(
+    folder: Path,
+    saved: checkpoint.Checkpoint,
+    config: RunConfig,
+    node: int,
+    target: Path,
+    image_shape: Sequence[int],
+) -> None:
+    """Writes what `Expert.save` would, for a node of a run over a network or offline."""
+    g_node, players = _load_players(folder, saved.tensors, config, image_shape)
+    post = {name: saved.meta[name] for name in saved.meta.keys() & {"traffic", "links"}}
+    objects = {"g_node": g_node.state_dict(), "plan": strip_prefix("plan.", saved.tensors), "post": post}
+    save_rank(target, node, "data-parallel", players, Progress(g_node.average.rounds, objects))
 
 
 def _migrate_rank(
@@ -52,16 +83,8 @@ def _migrate_rank(
     target: Path,
     image_shape: Sequence[int],
 ) -> None:
-    g_node = GNode(config, image_shape)
-    players = build_players(g_node, None, image_shape)
-    _, discriminator, _, d_optimizer = players
     tensors = saved.tensors
-    if "w" in tensors:
-        _load_generators(g_node, folder, tensors, config)
-    if "theta" in tensors:
-        load_weights(discriminator, tensors["theta"], strip_prefix(D_STATE, tensors))
-        load_optimizer(d_optimizer, discriminator, read_moments("d_solver.", tensors, discriminator, config))
-
+    g_node, players = _load_players(folder, tensors, config, image_shape)
     decision = saved.meta["algorithm"]
     switch_round = find_switch_round(config)
     is_served = (config.algorithm, config.layout) == ("ac-gan", "model-parallel")
@@ -108,34 +131,62 @@ def _convert_usage(saved: checkpoint.Checkpoint) -> Usage:
     return usage
 
 
-def _load_generators(g_node: GNode, folder: Path, tensors: Mapping[str, Tensor], config: RunConfig) -> None:
-    moments = read_moments("g_solver.", tensors, g_node.generator, config)
-    load_generator(g_node, {**tensors, **add_prefix("g_solver.", moments)})
-    fits = {node - config.g_nodes + 1: fit for node, fit in g_node.fits.items()}
-    g_node.fits.clear()
-    g_node.fits.update({number: fit for number, fit in fits.items() if number >= 1})
-    for node, generator in enumerate(g_node.generators[1:], start=1):
+def _load_players(
+    folder: Path, tensors: Mapping[str, Tensor], config: RunConfig, image_shape: Sequence[int]
+) -> tuple[GNode, Players]:
+    """Returns new networks and optimizers, with the state of those that a node's ``tensors`` have."""
+    g_node = GNode(config, image_shape)
+    players = build_players(g_node, None, image_shape)
+    if "theta" in tensors:
+        load_weights(players.discriminator, tensors["theta"], strip_prefix("d_state.", tensors))
+        _load_moments(players.d_optimizer, players.discriminator, strip_prefix("d_solver.", tensors), config)
+    if "w" not in tensors:
+        return g_node, players
+    for node, generator in enumerate(g_node.generators):
         own = tensors
-        if "theta" not in tensors and node in checkpoint.nodes_of(folder):
-            own = checkpoint.load(folder, node).tensors
-        elif "theta" not in tensors:
-            say(f"{folder} has no file of node {node}; its generator continues as a copy of the first")
+        if node > 0 and "theta" not in tensors:  # Each generator of the hub had a node of its own.
+            if node in checkpoint.nodes_of(folder):
+                own = checkpoint.load(folder, node).tensors
+            else:
+                say(f"{folder} has no file of node {node}; its generator continues as a copy of the first")
         load_weights(generator, own["w"], strip_prefix(G_STATE, own))
-        load_optimizer(g_node.optimizer, generator, read_moments("g_solver.", own, generator, config))
+        _load_moments(g_node.optimizer, generator, strip_prefix("g_solver.", own), config)
+    average = list(split_weights(g_node.generator, tensors["ema.average"]).values())
+    sketches = unflatten_fits(SKETCHES, tensors)
+    fits = {node - config.g_nodes + 1: fit for node, fit in sketches.items() if node >= config.g_nodes}
+    g_node.load_state_dict({"weights": average, "rounds": tensors["ema.rounds"], "fits": fits})
+    return g_node, players
 
 
-def read_moments(
-    prefix: str, tensors: Mapping[str, Tensor], network: nn.Module, config: RunConfig
-) -> dict[str, Tensor]:
-    """Returns the state of an optimizer; that of block Adam as the Adam with the same next step.
+def _load_moments(
+    optimizer: Optimizer, network: nn.Module, state: Mapping[str, Tensor], config: RunConfig
+) -> None:
+    """Loads the moments of the parameters of ``network``, which may be a part of the optimizer's."""
+    if "counts" in state:
+        state = _convert_block_adam(state, network, config.beta2)
+    parts = {key: split_weights(network, state[key]) for key in state.keys() & {"m", "v", "momentum"}}
+    for name, parameter in list_trained(network).items():
+        names = {"exp_avg": "m", "exp_avg_sq": "v"}
+        if isinstance(optimizer, SGD):
+            names = {"momentum_buffer": "m"}
+        elif isinstance(optimizer, MatrixMuon) and optimizer.has_only_momentum(parameter):
+            names = {"exp_avg": "momentum"}
+        moments = {moment: parts[key][name].to(parameter.device, copy=True) for moment, key in names.items()}
+        if "exp_avg_sq" in moments:
+            # Fused Adam counts on the device. The layers that a growing network has not reached took no step.
+            device = "cpu" if isinstance(optimizer, MatrixMuon) else parameter.device
+            count = state["count"] if moments["exp_avg_sq"].any() else 0
+            moments["step"] = torch.tensor(float(count), device=device)
+        optimizer.state[parameter] = moments
+
+
+def _convert_block_adam(state: Mapping[str, Tensor], network: nn.Module, beta2: float) -> dict[str, Tensor]:
+    """Returns the state of the Adam with the same next step.
 
     Block Adam has one second moment per tensor, whose bias it corrects by rounds. Adam does so by steps.
     """
-    state = strip_prefix(prefix, tensors)
-    if "counts" not in state:
-        return state
     steps, rounds, _ = state["counts"].tolist()
-    correction = (1 - config.beta2**steps) / (1 - config.beta2**rounds) if rounds else 1.0
+    correction = (1 - beta2**steps) / (1 - beta2**rounds) if rounds else 1.0
     sizes = torch.tensor([parameter.numel() for parameter in list_trained(network).values()])
     second_moment = (correction * state["v"]).repeat_interleave(sizes)
     return {"m": state["m"], "v": second_moment, "count": torch.tensor([steps])}

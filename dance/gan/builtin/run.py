@@ -251,7 +251,7 @@ def _train_nodes(
             meeting.begin()  # Nodes may share the folder, from which the hub has now moved an earlier run.
             meeting.is_needed = config.is_private
         record_data(session)
-        if config.resume is not None and not config.is_one_shot:
+        if config.resume is not None:
             migrate_checkpoints(session)
         loop = "simulate:simulate" if config.simulate else "training:train"
         pkgutil.resolve_name(_ONE_SHOT_RUNS.get(config.algorithm, f"dance.gan.builtin.{loop}"))(session)

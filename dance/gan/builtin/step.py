@@ -28,6 +28,15 @@ from dance.gan.builtin.hub import Generators
 from dance.gan.builtin.models.build import build_discriminator, build_generator, is_custom
 from dance.gan.builtin.models.growing import grow
 from dance.gan.builtin.models.painter import Fit
+from dance.gan.builtin.models.weights import (
+    G_STATE,
+    SKETCHES,
+    add_prefix,
+    flatten,
+    flatten_fits,
+    read_untrained,
+    read_weights,
+)
 from dance.gan.builtin.optimizers import Average, make_optimizer, set_rate
 from dance.gan.builtin.painting import PainterNode, Painting
 from dance.gan.builtin.process import node_device
@@ -84,6 +93,16 @@ class GNode:
         """Counts the present weights as the result of so many rounds."""
         self.average.update(rounds)
         self.begin_round(self.average.rounds)
+
+    def pack(self) -> dict[str, Tensor]:
+        """Returns the tensors of a `FinishedGenerator`."""
+        return {
+            "w": read_weights(self.generator),
+            "ema.average": flatten(self.average.weights),
+            "ema.rounds": torch.tensor([self.average.rounds]),
+            **add_prefix(G_STATE, read_untrained(self.generator)),
+            **flatten_fits(SKETCHES, self.fits),
+        }
 
     def state_dict(self) -> dict[str, Any]:
         return {**self.average.state_dict(), "fits": {node: dict(fit) for node, fit in self.fits.items()}}

@@ -16,7 +16,6 @@ from dance.gan.builtin import hub
 from dance.gan.builtin.adaptive import SECOND_ROWS, Decision, find_saved_row, find_switch_round
 from dance.gan.builtin.config import HUB
 from dance.gan.builtin.d_node import read_orders
-from dance.gan.builtin.flat_state import pack_generator
 from dance.gan.builtin.migration import restore_residual
 from dance.gan.builtin.models.build import net_shape
 from dance.gan.builtin.models.losses import choose_loss
@@ -210,4 +209,4 @@ class _Rank:
             pauses.end_step(d_node.d_loss, d_node.g_loss)
 
     def _finish(self) -> FinishedGenerator:
-        return FinishedGenerator(self.config, self.shape, pack_generator(self.g_node))
+        return FinishedGenerator(self.config, self.shape, self.g_node.pack())

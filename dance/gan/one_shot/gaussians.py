@@ -27,7 +27,7 @@ from dance.gan.builtin.models.gaussians import (
     is_valid_fit,
 )
 from dance.gan.builtin.models.painter import Fit
-from dance.gan.builtin.models.state import FITS, flatten_fits, unflatten_fits
+from dance.gan.builtin.models.weights import FITS, flatten_fits, unflatten_fits
 from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.builtin.session import Session
 from dance.gan.one_shot.messages import decode, encode_fit, fit_form

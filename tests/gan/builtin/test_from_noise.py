@@ -9,7 +9,6 @@ import torch
 from tiny_gan import BASE, SHAPE
 from torch import nn
 
-from dance.gan.builtin.flat_state import pack_generator
 from dance.gan.builtin.models.from_noise import Choice
 from dance.gan.builtin.models.mixture import Mixture
 from dance.gan.builtin.output.finished import FinishedGenerator
@@ -20,7 +19,7 @@ pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]
 
 def test_a_column_of_noise_chooses_the_class() -> None:
     config = replace(BASE, conditional=True, num_classes=3, label_shares=(1.0, 0.0, 3.0))
-    module = FinishedGenerator(config, SHAPE, pack_generator(GNode(config, SHAPE))).module()
+    module = FinishedGenerator(config, SHAPE, GNode(config, SHAPE).pack()).module()
     assert module.noise_size == config.latent + 1
     noise = torch.randn(50, module.noise_size, generator=torch.Generator().manual_seed(0))
     labels = torch.where(noise[:, -1] < torch.special.ndtri(torch.tensor(0.25)), 0, 2)

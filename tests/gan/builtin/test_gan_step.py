@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from itertools import combinations
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -13,14 +14,15 @@ from torch import nn
 from torch.nn.functional import softplus
 
 from dance.gan import AcganConfig
-from dance.gan.builtin import flat_state
 from dance.gan.builtin.data.batches import Batches
+from dance.gan.builtin.data.node_data import NodeData
 from dance.gan.builtin.models.build import build_discriminator, build_generator
 from dance.gan.builtin.models.losses import r1_penalty
 from dance.gan.builtin.models.weights import load_weights, read_weights
 from dance.gan.builtin.optimizers import Average
 from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.builtin.step import train_round
+from dance.gan.one_shot.experts.node import Expert
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 IMAGES = noise_images([20])[0]
@@ -126,21 +128,25 @@ def test_the_average_begins_short_and_ends_with_its_decay() -> None:
     ],
     ids=str,
 )
-def test_nodes_go_on_from_their_flat_state_with_equal_bits(changes: dict[str, Any]) -> None:
-    config = replace(BASE, **changes)
-    state = flat_state.pack_gan(*trained_pair(config, 3))
-    g, d = trained_pair(config, 0)
-    flat_state.load_generator(g, state)
-    flat_state.load_discriminator(d, state)
-    for r in range(3, 6):
-        train_round(g, d, r)
-    expected = flat_state.pack_gan(*trained_pair(config, 6))
-    torch.testing.assert_close(flat_state.pack_gan(g, d), expected, rtol=0, atol=0)
+def test_an_expert_goes_on_from_its_checkpoint_with_equal_bits(
+    changes: dict[str, Any], tmp_path: Path
+) -> None:
+    data = NodeData(images=noise_images([20])[0])
+    whole, resumed = (Expert(replace(BASE, **changes), data, 1) for _ in range(2))
+    for _ in range(3):
+        whole.train_round()
+    whole.save(tmp_path)
+    resumed.load(tmp_path)
+    for expert in (whole, resumed):
+        while expert.rounds_done < 6:
+            expert.train_round()
+    torch.testing.assert_close(resumed.g.pack(), whole.g.pack(), rtol=0, atol=0)
+    assert resumed.losses == whole.losses
 
 
 def test_a_finished_generator_keeps_the_averaged_and_the_raw_weights() -> None:
     g, d = trained_pair(BASE, 5)
-    finished = FinishedGenerator(BASE, SHAPE, flat_state.pack_generator(g))
+    finished = FinishedGenerator(BASE, SHAPE, g.pack())
     (noise,) = d.draw_inputs(0)
     assert torch.equal(finished.module(raw=True)(noise), g.generator(noise))
     samples = finished.sample(6)

@@ -12,6 +12,7 @@ import pytest
 import torch
 from PIL import Image
 from processes import run_ranks
+from released.run_states import read_present
 from torch import Tensor, nn
 from torch.utils.data import Dataset, TensorDataset
 
@@ -86,11 +87,10 @@ def test_every_process_passes_its_own_dataset(tmp_path: Path) -> None:
         assert "--partition folders" in divided
         assert "torch.manual_seed(0)" in unseeded
     train(replace(CONFIG, conditional=True, out=str(tmp_path / "together")), data=sites())
-    for node in range(3):
-        apart, together = (
-            checkpoint.load(checkpoint.find(tmp_path / name), node).tensors for name in ("apart", "together")
-        )
-        torch.testing.assert_close(apart, together, rtol=0, atol=0)
+    folders = [tmp_path / name for name in ("apart", "together")]
+    generators = [checkpoint.load(checkpoint.find(folder), 0).tensors for folder in folders]
+    torch.testing.assert_close(*generators, rtol=0, atol=0)
+    torch.testing.assert_close(*map(read_present, folders), rtol=0, atol=0)
     assert load_generator(tmp_path / "apart").class_names == ("0", "1", "7")
 
 

@@ -15,6 +15,7 @@ import own_networks
 import pytest
 import torch
 from own_networks import LATENT, Discriminator, Generator
+from released.run_states import read_present
 from safetensors.torch import load_file
 from short_runs import RUNS
 from tiny_gan import d_node_of, gradient_of, last_gradient
@@ -40,8 +41,8 @@ IMAGES = torch.rand(8, *SHAPE, generator=torch.Generator().manual_seed(0)) * 2 -
 
 
 def saved(folder: Path) -> dict[str, Tensor]:
-    path = checkpoint.find(folder)
-    states = {node: checkpoint.load(path, node).tensors for node in checkpoint.nodes_of(path)}
+    """The generator of node 0, and what the other nodes resume from."""
+    states = {**read_present(folder), 0: checkpoint.load(checkpoint.find(folder), 0).tensors}
     return {f"{node}.{name}": tensor for node, state in states.items() for name, tensor in state.items()}
 
 

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 import torch
+from released.run_states import read_present
 from tiny_gan import BASE, SHAPE, noise_images
 from torch import Tensor
 
@@ -188,7 +189,10 @@ def seeded_generator(seed: int, config: RunConfig) -> torch.nn.Module:
 
 
 def saved(result: Result, node: int) -> dict[str, Tensor]:
-    return checkpoint.load(checkpoint.find(result.folder, node), node).tensors
+    """The generator of node 0, and what another node resumes from."""
+    if node == 0:
+        return checkpoint.load(checkpoint.find(result.folder), 0).tensors
+    return read_present(result.folder)[node]
 
 
 def test_without_a_plan_nodes_are_standalone_runs_bit_for_bit(tmp_path: Path) -> None:
@@ -221,7 +225,7 @@ def test_rounds_in_a_row_have_the_bits_of_rounds_in_turn(tmp_path: Path) -> None
         train(replace(config, compute=each, out=str(tmp_path / str(each)))) for each in (None, "1ms")
     )
     for node in (1, 2, 3):
-        own, expected = (checkpoint.load(checkpoint.find(each.folder), node).tensors for each in (row, turn))
+        own, expected = (saved(each, node) for each in (row, turn))
         assert own["ema.rounds"] == 13
         torch.testing.assert_close(own, expected, rtol=0, atol=0)
 
@@ -390,10 +394,10 @@ def test_a_run_goes_on_from_its_checkpoints_with_equal_bits(distil: int, tmp_pat
         experts=ExpertsConfig(distil=distil, plan="kinds" if distil else "features"),
     )
     whole = run(config)
-    shutil.copytree(tmp_path / "whole", tmp_path / "two", ignore=shutil.ignore_patterns("round-0000001*"))
+    shutil.copytree(tmp_path / "whole", tmp_path / "two", ignore=shutil.ignore_patterns("*-00000012"))
     again = run(RunConfig(resume=str(tmp_path / "two"), rounds=12))
     for node in range(3):
-        one, two = (checkpoint.load(checkpoint.find(Path(r.folder)), node).tensors for r in (whole, again))
+        one, two = (saved(r, node) for r in (whole, again))
         assert one.keys() == two.keys()
         assert all(torch.equal(one[name], two[name]) for name in one)
         assert ("student" in one) == (distil > 0 and node == 0)

@@ -45,19 +45,21 @@ def _assert_equal(folder: Path, calm: dict[str, Any]) -> None:
     torch.testing.assert_close(load_generator(folder).state_dict(), calm, rtol=0, atol=0)
 
 
-@pytest.mark.parametrize("has", ["round 4", "nothing", "another run"])
+@pytest.mark.parametrize("has", ["round 8", "nothing", "another run"])
 def test_a_node_that_is_behind_makes_up_for_its_rounds(
     has: str, tmp_path: Path, calm: dict[str, Any]
 ) -> None:
     folder = tmp_path / "run"
     train(replace(BASE, rounds=12, out=str(folder)))
-    for file in folder.glob("checkpoints/*/node-002.*"):
-        if has != "round 4" or file.parent.name != "round-00000004":
+    files = list(folder.rglob("rank-0002.*"))
+    assert {file.parent.name for file in files} == {"gan-step-00000008", "gan-step-00000012"}
+    for file in files:
+        if has != "round 8" or file.parent.name != "gan-step-00000008":
             file.unlink()
     if has == "another run":
         train(replace(BASE, seed=1, rounds=4, out=str(tmp_path / "other")))
-        for file in tmp_path.glob("other/checkpoints/round-00000004/node-002.*"):
-            shutil.copy(file, folder / "checkpoints" / "round-00000004")
+        [states] = {file.parents[1] for file in tmp_path.glob("other/**/rank-0002.*")}
+        shutil.copytree(states, folder / "checkpoints" / states.name)
     summary = train(RunConfig(resume=str(folder), rounds=24)).summary
     assert (summary["lost_nodes"], "missing_experts" in summary) == ([], False)
     _assert_equal(folder, calm)

@@ -128,6 +128,10 @@ class CheckpointFiles:
             if old_step < step and old_step not in self._kept_steps:
                 _STORE.remove(folder, self._rank)
 
+    def clear(self) -> None:
+        for folder in self._list_folders().values():
+            _STORE.remove(folder, self._rank)
+
     def _list_folders(self) -> dict[int, Path]:
         """Returns the folders that have a checkpoint of this rank, by step, in ascending order."""
         folders = _STORE.list_folders(self.root)

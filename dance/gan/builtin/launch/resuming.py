@@ -50,6 +50,8 @@ def migrate_checkpoints(session: Session) -> None:
     """Converts the newest checkpoint of version 0.13 or earlier, for the nodes that have none of `attach`."""
     config = session.config
     for node in session.nodes:
+        if config.is_one_shot and (node == HUB or config.algorithm != "experts"):  # It trains nothing.
+            continue
         old_node = checkpoint.find_earlier_node(config, node)
         has_own = any(session.checkpoints.rglob(f"rank-{node:04d}.json"))
         if has_own or checkpoint.latest(config.folder, old_node) is None:

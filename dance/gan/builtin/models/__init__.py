@@ -5,7 +5,7 @@ mlp, dcgan, sngan, growing     the architectures; `layers` has their building bl
 gaussians, painter             a mixture of Gaussians, and the network that paints its sketches
 mixture, smoothed, normals     the generators of experts, of Gaussians and of private runs
 custom, adapting, from_noise   the user's own networks, and one interface for all generators
-weights, state, copies         stored weights, saved states, and copies of networks
+weights, copies                stored weights, and copies of networks
 losses                         losses and penalties
 """
 

@@ -1,6 +1,6 @@
 """A network's weights as files and messages have them: the trained ones as one vector, the others by name.
 
-The vector holds the parameters in the order of their names.
+The vector holds the parameters in the order of their names. A file is a flat dict with dotted names.
 """
 
 from __future__ import annotations
@@ -9,6 +9,14 @@ from collections.abc import Iterable, Mapping
 
 import torch
 from torch import Tensor, nn
+
+from dance.gan.builtin.models.painter import Fit
+
+# The prefix of the buffers and frozen parameters of a generator.
+G_STATE = "g_state."
+# The prefixes of the Gaussians of a painter, and of those that are a generator by themselves.
+SKETCHES = "sketch."
+FITS = "fit."
 
 
 def list_trained(module: nn.Module) -> dict[str, nn.Parameter]:
@@ -57,3 +65,27 @@ def load_weights(module: nn.Module, vector: Tensor, untrained: Mapping[str, Tens
         parameters[name].copy_(part)
     for name, tensor in own.items():
         tensor.copy_(untrained[name])
+
+
+def add_prefix(prefix: str, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Returns the entries of `state` with `prefix` before their names; `strip_prefix` removes it."""
+    return {prefix + name: tensor for name, tensor in state.items()}
+
+
+def strip_prefix(prefix: str, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Returns the entries of `state` whose names start with `prefix`, with that prefix removed."""
+    return {name.removeprefix(prefix): tensor for name, tensor in state.items() if name.startswith(prefix)}
+
+
+def flatten_fits(prefix: str, fits: Mapping[int, Fit]) -> dict[str, Tensor]:
+    """Flattens the Gaussians of several nodes into entries named PREFIX, then "NODE.NAME"."""
+    state: dict[str, Tensor] = {}
+    for node, fit in fits.items():
+        state |= add_prefix(f"{prefix}{node}.", fit)
+    return state
+
+
+def unflatten_fits(prefix: str, state: Mapping[str, Tensor]) -> dict[int, Fit]:
+    """Returns the Gaussians in the order of their nodes, from the entries that `flatten_fits` made."""
+    nodes = {int(name.partition(".")[0]) for name in strip_prefix(prefix, state)}
+    return {node: strip_prefix(f"{prefix}{node}.", state) for node in sorted(nodes)}

@@ -1,9 +1,9 @@
-"""A run's finished generators and the states of one-shot nodes, in their layout of `dance.base.store`.
+"""The files of a run's finished generators, in their layout of `dance.base.store`. Nothing is pickled.
 
-Up to version 0.13 the adversarial algorithms also resumed from such files. Nothing is pickled.
+Node 0 writes them. Up to version 0.13 every node had such files, and resumed from them.
 
-FOLDER/round-00000040/node-003.safetensors     the node's tensors
-FOLDER/round-00000040/node-003.json            length and SHA-256 of that file, and the node's other state
+FOLDER/round-00000040/node-000.safetensors     the node's tensors
+FOLDER/round-00000040/node-000.json            length and SHA-256 of that file, and the node's other state
 
 The JSON file is the manifest; its field "check" is the SHA-256 of its other fields. A node's two files are
 its part of a round.

@@ -32,8 +32,14 @@ from dance.gan.builtin.models.mixture import Mixture, even_column
 from dance.gan.builtin.models.normals import Fitted, MixtureOfNormals
 from dance.gan.builtin.models.painter import Sketched
 from dance.gan.builtin.models.smoothed import Smoothed
-from dance.gan.builtin.models.state import FITS, G_STATE, SKETCHES, strip_prefix, unflatten_fits
-from dance.gan.builtin.models.weights import load_weights
+from dance.gan.builtin.models.weights import (
+    FITS,
+    G_STATE,
+    SKETCHES,
+    load_weights,
+    strip_prefix,
+    unflatten_fits,
+)
 from dance.gan.builtin.process import node_device
 from dance.gan.common.torch_defaults import rng, seeded
 

@@ -6,6 +6,7 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -108,19 +109,16 @@ def explain_divergence(config: RunConfig, subject: str, rounds_done: int) -> Non
 
 
 class Saver:
-    """Writes a node's part of checkpoints/round-N, and keeps its newest ones."""
+    """Lets the training go on if a checkpoint cannot be written, and says so once."""
 
     def __init__(self, config: RunConfig) -> None:
         self._config = config
         self._has_failed = False
 
-    def save(
-        self, node: int, tensors: Mapping[str, Tensor], meta: Mapping[str, Any], rounds_done: int
-    ) -> None:
+    def save(self, write: Callable[[], object], rounds_done: int) -> None:
         """Raises DanceError only after the last round, since a full disk may have room again later."""
-        folder = self._config.folder / "checkpoints"
         try:
-            checkpoint.save(folder, node, tensors, meta, round=rounds_done)
+            write()
         except DanceError as error:
             if rounds_done >= self._config.rounds:
                 raise
@@ -327,8 +325,10 @@ class Output(ExitStack):
             "seconds": self.seconds,
             "rows": list(self._rows.values()),
         }
+        folder = self._config.folder / "checkpoints"
+        write = partial(checkpoint.save, folder, HUB, tensors, {**run_meta, **meta}, round=rounds_done)
         with self._stop.saving():
-            self._saver.save(HUB, tensors, {**run_meta, **meta}, rounds_done)
+            self._saver.save(write, rounds_done)
 
     def note_rows(self, rows: Sequence[Row]) -> None:
         self._rows |= {row["node"]: row for row in rows}

@@ -92,10 +92,10 @@ def _find_newest_round(folder: Path) -> Path:
         return round_folder
     if not folder.exists():
         raise DanceError(f"{folder} does not exist; give the --out folder of a run")
-    if any(folder.glob("checkpoints/round-*/node-*.json")):
-        remedy = "its generator is at the machine of node 0; take that machine's folder"
-    elif (folder / "config.json").exists():
+    if (folder / "config.json").exists():
         remedy = "the run has saved no round yet; wait for its first checkpoint (--checkpoint-every)"
+    elif (folder / "checkpoints").exists():
+        remedy = "its generator is at the machine of node 0; take that machine's folder"
     else:
         remedy = "give the --out folder of a run of `dance train`, or of the hub of `dance fit`"
     raise DanceError(f"{folder} holds no generator: {remedy}")

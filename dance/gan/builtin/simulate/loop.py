@@ -9,19 +9,18 @@ from typing import Any
 
 from dance.codecs.packet import derive_seed
 from dance.distributed.devices.pcie import are_finite
-from dance.errors import DanceError, NonFiniteError
+from dance.errors import NonFiniteError
 from dance.gan.attached.base.codecs import Codecs
 from dance.gan.attached.saving.outside import Progress, load_rank, save_rank
 from dance.gan.builtin.adaptive import find_saved_row, find_switch_round
 from dance.gan.builtin.config import HUB
-from dance.gan.builtin.flat_state import pack_generator
 from dance.gan.builtin.migration import RESIDUAL
 from dance.gan.builtin.models.build import net_shape
 from dance.gan.builtin.output.finished import FinishedGenerator
+from dance.gan.builtin.output.reports import Saver
 from dance.gan.builtin.output.rows import Row, make_row
 from dance.gan.builtin.output.usage import Usage
 from dance.gan.builtin.painting import decode_fit, encode_fit
-from dance.gan.builtin.process import say
 from dance.gan.builtin.recipes import choose_codec, choose_recipe, weigh_sites
 from dance.gan.builtin.session import Session
 from dance.gan.builtin.simulate.network import Network
@@ -63,7 +62,7 @@ class _Simulation:
         self.main = Node(config, self.shape) if config.has_hub else self.sites[HUB]
         self.nodes: dict[int, Node] = {HUB: self.main, **self.sites}
         self.has_halved_sectors = False
-        self._has_failed_to_save = False
+        self._saver = Saver(config)
         self._resume()
         self._share_fits()
 
@@ -74,10 +73,12 @@ class _Simulation:
             self._train_round()
             output.advance(self.rounds_done)
             if output.saves_at(self.rounds_done):
-                self._try_to_save()
+                self._check_weights()
+                self._saver.save(self._save, self.rounds_done)
             if output.is_due(self.rounds_done):
                 output.record(self.rounds_done, self._list_rows(), self._finish(), **self._measure())
         if self.rounds_done > self._saved_round:
+            self._check_weights()
             self._save()
         if self.rounds_done >= self.config.rounds:
             self.layout.finish(self.rounds_done)
@@ -151,7 +152,7 @@ class _Simulation:
         return {"virtual_s": self.network.virtual_s, **self.main.decision.metrics()}
 
     def _finish(self) -> FinishedGenerator:
-        return FinishedGenerator(self.config, self.shape, pack_generator(self.main.g_node))
+        return FinishedGenerator(self.config, self.shape, self.main.g_node.pack())
 
     # Checkpoints
 
@@ -163,18 +164,8 @@ class _Simulation:
     def _first_round(self) -> int:
         return (self.row and find_switch_round(self.config)) or 0
 
-    def _try_to_save(self) -> None:
-        self._check_weights()
-        try:
-            self._save()
-        except DanceError as error:  # A full disk may have room again later.
-            if not self._has_failed_to_save:
-                say(f"no checkpoint of round {self.rounds_done}: {error}; training continues")
-            self._has_failed_to_save = True
-
     def _save(self) -> None:
         """Writes the file of each rank, as `gan.attach` would. That of node 0 is last, and has the rest."""
-        self._check_weights()
         step = self.rounds_done - self._first_round
         for rank, node in reversed(self.nodes.items()):
             usage = Usage()

@@ -19,15 +19,17 @@ from dance.gan.builtin.config import HUB, RunConfig
 from dance.gan.builtin.models.build import build_generator, build_student, net_shape
 from dance.gan.builtin.models.mixture import Mixture
 from dance.gan.builtin.models.painter import Fit, layout
-from dance.gan.builtin.models.state import (
+from dance.gan.builtin.models.weights import (
     G_STATE,
     SKETCHES,
     add_prefix,
     flatten_fits,
+    list_trained,
+    read_untrained,
+    read_weights,
     strip_prefix,
     unflatten_fits,
 )
-from dance.gan.builtin.models.weights import list_trained, read_untrained, read_weights
 from dance.gan.builtin.optimizers import set_rate
 from dance.gan.builtin.output.finished import FinishedGenerator, read_experts
 from dance.gan.builtin.process import node_device, say

@@ -9,8 +9,8 @@ from __future__ import annotations
 import copy
 import math
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import torch
@@ -20,13 +20,13 @@ from dance.bandwidth import LinkMeter
 from dance.base.records import Count
 from dance.codecs import Codec
 from dance.distributed.members import outliers, size_of
-from dance.errors import DanceError, PeerError
+from dance.errors import PeerError
+from dance.gan.attached.saving.checkpoint_files import CheckpointFiles
 from dance.gan.builtin.config import HUB, ROUND_MS, RunConfig
 from dance.gan.builtin.config.simulation import WHOLE
 from dance.gan.builtin.meeting import SharedError, find_differing_node
 from dance.gan.builtin.models.build import build_generator, build_student, is_custom
 from dance.gan.builtin.models.weights import flatten
-from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.builtin.output.reports import Output, Saver, explain_divergence, find_next_pause, is_evaluated
 from dance.gan.builtin.output.rows import is_spent
@@ -62,7 +62,7 @@ def train(session: Session) -> None:
     post = open_post(session)
     nodes = [_Node(session, post, node) for node in post.local_nodes]
     hub = None if session.output is None else _Hub(session, post, session.output, nodes)
-    post.restore({party.node: party.saved.meta for party in (*nodes, hub) if party and party.saved})
+    post.restore({party.node: party.saved_post for party in (*nodes, hub) if party})
     for node in nodes:
         node.send_summary()
     if hub is not None:
@@ -152,19 +152,7 @@ class _Node:
         self._reported_round = 0
         self._sent_round = 0  # that of its generator at the hub
         self._num_rollbacks = 0
-        self.saved = self._load_checkpoint()
-
-    def _load_checkpoint(self) -> checkpoint.Checkpoint | None:
-        """The folder may hold those of another run. Up to version 0.13 they did not name their run."""
-        config = self._config
-        for path in reversed(checkpoint.rounds(config.folder, self.node)):
-            with suppress(DanceError):
-                saved = checkpoint.load(path, self.node)
-                run_id = saved.meta.get("run", self._session.run_id if config.resume else None)
-                if run_id == self._session.run_id and saved.round <= config.rounds:
-                    self.expert.load_state_dict(saved.tensors)
-                    return saved
-        return None
+        self.saved_post = self.expert.load(session.checkpoints).get("post", {})
 
     def send_summary(self) -> None:
         if form := _make_summary_form(self._session):
@@ -185,6 +173,7 @@ class _Node:
             return
         if self.expert.rounds_done:
             self.expert = Expert(self._config, self.expert.data, self.node)
+            CheckpointFiles(self._session.checkpoints, self.node).clear()
         if weights.any():
             self.expert.follow_plan(weights)
 
@@ -216,9 +205,9 @@ class _Node:
             self.save()
 
     def save(self) -> None:
-        meta = {"run": self._session.run_id, **self._post.describe(self.node)}
+        write = partial(self.expert.save, self._session.checkpoints, post=self._post.describe(self.node))
         with self._session.stop.saving():
-            self._saver.save(self.node, self.expert.state_dict(), meta, self.expert.rounds_done)
+            self._saver.save(write, self.expert.rounds_done)
 
     def _repair(self) -> None:
         """Trains a state that is not finite again from its checkpoint, in case a machine has erred."""
@@ -230,7 +219,7 @@ class _Node:
                 raise explain_divergence(self._config, f"the networks of node {self.node}", rounds_done)
             say(f"node {self.node} goes back to its last checkpoint: its networks are no longer finite")
             self.expert.restart()
-            self._load_checkpoint()
+            self.expert.load(session.checkpoints)
             self.train(rounds_done)
 
     def _choose_codec(self, kind: str, numel: int, num_rounds: int) -> Codec:
@@ -252,7 +241,8 @@ class _Hub:
     def __init__(self, session: Session, post: Post, output: Output, nodes: list[_Node]) -> None:
         config = session.config
         parts = session.data.parts
-        self.saved = output.saved
+        saved = output.saved
+        self.saved_post = {} if saved is None else saved.meta
         self._hub = Hub(config, tuple(parts[0].shape[1:]), [len(part) for part in parts])
         self._session = session
         self._config = config
@@ -265,11 +255,11 @@ class _Hub:
         self._arrivals: dict[int, int] = {}
         if config.experts.distil:
             build_student(config, self._hub.shape, len(parts))  # A custom network may take no labels.
-        if self.saved is not None:
-            self._rounds_done = session.rounds_done = self.saved.round
-            self._hub.load_state_dict(self.saved.tensors)
-            self._plans = dict(self.saved.meta["algorithm"].get("plans", ()))
-            arrivals = self.saved.meta["algorithm"].get("rounds", ())
+        if saved is not None:
+            self._rounds_done = session.rounds_done = saved.round
+            self._hub.load_state_dict(saved.tensors)
+            self._plans = dict(saved.meta["algorithm"].get("plans", ()))
+            arrivals = saved.meta["algorithm"].get("rounds", ())
             self._arrivals = {node: number for node, number in arrivals if node <= len(parts)}
 
     def send_plans(self) -> None:

@@ -9,23 +9,24 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import cached_property
+from pathlib import Path
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from dance.codecs import Codec
 from dance.codecs.packet import derive_seed
+from dance.gan.attached.saving.outside import Progress, load_rank, save_rank
 from dance.gan.builtin.config import HUB, RunConfig
 from dance.gan.builtin.data.node_data import NodeData
-from dance.gan.builtin.flat_state import load_discriminator, load_generator, pack_gan
-from dance.gan.builtin.migration import read_moments
 from dance.gan.builtin.models.build import build_generator
 from dance.gan.builtin.models.painter import Fit, Generator, painting
-from dance.gan.builtin.models.state import add_prefix, has_valid_values
-from dance.gan.builtin.models.weights import flatten, load_weights, read_untrained, read_weights
+from dance.gan.builtin.models.weights import flatten, list_trained, load_weights, read_untrained, read_weights
 from dance.gan.builtin.painting import PainterNode
-from dance.gan.builtin.step import GNode, build_d_node, train_round
+from dance.gan.builtin.step import GNode, build_d_node, build_players, train_round
 from dance.gan.common.torch_defaults import seeded
+from dance.gan.common.trees import find_tensors
 from dance.gan.one_shot.experts.rounding import quantize_delta
 from dance.gan.one_shot.experts.summary import (
     CLUSTERS,
@@ -86,22 +87,31 @@ class Expert:
         train_round(self.g, self.d, self.rounds_done)
 
     def is_finite(self) -> bool:
-        return all(has_valid_values(name, tensor) for name, tensor in self.state_dict().items())
+        """A buffer, such as a mask, may hold infinity."""
+        networks = (self.g.generator, self.d.discriminator)
+        weights = [weight for network in networks for weight in list_trained(network).values()]
+        moments = find_tensors([list(node.optimizer.state.values()) for node in (self.g, self.d)])
+        if not all(tensor.isfinite().all() for tensor in (*weights, *self.g.average.weights, *moments)):
+            return False
+        return not any(buffer.isnan().any() for network in networks for buffer in network.buffers())
 
-    def state_dict(self) -> dict[str, Tensor]:
-        state = pack_gan(self.g, self.d)
-        if self.weights is not None:
-            state |= add_prefix("plan.", {**self.summary._asdict(), "weights": self.weights})
-        return state
+    def save(self, folder: Path, **objects: object) -> None:
+        """Writes a checkpoint as a rank of `gan.attach` would, with further ``objects``."""
+        plan = {} if self.weights is None else {**self.summary._asdict(), "weights": self.weights}
+        progress = Progress(self.rounds_done, {"g_node": self.g.state_dict(), "plan": plan, **objects})
+        players = build_players(self.g, self.d, self.data.shape[1:])
+        save_rank(folder, self.node, "data-parallel", players, progress)
 
-    def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
-        for prefix, network in (("g_solver.", self.g.generator), ("d_solver.", self.d.discriminator)):
-            state = {**state, **add_prefix(prefix, read_moments(prefix, state, network, self.config))}
-        load_generator(self.g, state)
-        load_discriminator(self.d, state)
-        if "plan.weights" in state:
-            self.summary = Summary(state["plan.centres"], state["plan.counts"])
-            self.follow_plan(state["plan.weights"])
+    def load(self, folder: Path) -> Mapping[str, Any]:
+        """Continues from this node's newest checkpoint, if it has one, and returns the objects of that."""
+        progress = load_rank(folder, self.node, build_players(self.g, self.d, self.data.shape[1:]))
+        if progress is None:
+            return {}
+        self.g.load_state_dict(progress.objects["g_node"])
+        if plan := progress.objects["plan"]:
+            self.summary = Summary(plan["centres"], plan["counts"])
+            self.follow_plan(plan["weights"])
+        return progress.objects
 
     @cached_property
     def _embeddings(self) -> Tensor:

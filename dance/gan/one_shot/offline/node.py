@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import secrets
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from torch import Tensor
@@ -26,11 +27,11 @@ from dance.gan.builtin.config import HUB, RunConfig
 from dance.gan.builtin.config.settings import ExpertsConfig
 from dance.gan.builtin.config.validation import validate
 from dance.gan.builtin.data.node_data import NodeData, RunData, make_image_fit
-from dance.gan.builtin.flat_state import pack_generator
+from dance.gan.builtin.migration import migrate_expert
 from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.builtin.output.migration import RELATIVE
-from dance.gan.builtin.output.reports import Output, Result, find_next_pause
+from dance.gan.builtin.output.reports import Output, Result, Saver, find_next_pause
 from dance.gan.builtin.output.rows import build_row
 from dance.gan.builtin.output.usage import Usage
 from dance.gan.builtin.process import say
@@ -61,6 +62,7 @@ from dance.gan.one_shot.offline.fields import (
 from dance.gan.one_shot.offline.node_plan import NodePlan, read_plan
 from dance.gan.one_shot.private import account
 
+_RUN_ID_LENGTH = 16  # of the plan's digest
 _CENTRES_CODEC = dance.codec("int8")
 # Centres come back rounded to 8 bits of values up to 1.
 _CENTRE_TOLERANCE = 1 / 127
@@ -186,13 +188,17 @@ def _train_expert(
     expert: Expert, config: RunConfig, images: ImageData, name: str, plan_digest: str
 ) -> Result:
     """Writes pictures, metrics and checkpoints as a run does. Those of another plan are set aside."""
-    newest = checkpoint.latest(config.folder, HUB)
-    resumes = newest is not None and checkpoint.load(newest, HUB).meta["algorithm"].get("plan") == plan_digest
+    run_id = plan_digest[:_RUN_ID_LENGTH]
+    checkpoints = config.folder / "checkpoints" / run_id
+    if not any(checkpoints.glob("*/*.json")) and (newest := checkpoint.latest(config.folder)):
+        saved = checkpoint.load(newest, HUB)
+        if saved.meta.get("algorithm", {}).get("plan") == plan_digest:  # It is of version 0.13 or earlier.
+            migrate_expert(newest, saved, expert.config, expert.node, checkpoints, images.shape)
+    resumes = checkpoints.exists()
     data = RunData(parts=[expert.data], real=images, num_classes=config.num_classes)
-    with Stop() as stop, Output(config, data, "", stop, Usage(), resumes=resumes, title=name) as output:
-        output.saves_generator = False
-        if output.saved is not None:
-            expert.load_state_dict(output.saved.tensors)
+    saver = Saver(config)
+    with Stop() as stop, Output(config, data, run_id, stop, Usage(), resumes=resumes, title=name) as output:
+        expert.load(checkpoints)
         output.begin(expert.rounds_done)
         while not output.summary:
             pause = find_next_pause(config, expert.rounds_done)
@@ -203,8 +209,9 @@ def _train_expert(
                     break
             if not expert.is_finite():
                 raise output.explain_divergence("the networks", expert.rounds_done)
-            output.store(expert.state_dict(), expert.rounds_done, {"algorithm": {"plan": plan_digest}})
-            generator = FinishedGenerator(config, images.shape, pack_generator(expert.g))
+            with stop.saving():
+                saver.save(partial(expert.save, checkpoints), expert.rounds_done)
+            generator = FinishedGenerator(config, images.shape, expert.g.pack())
             is_over = stop.is_requested or expert.rounds_done >= config.rounds
             write_line = output.end if is_over else output.record
             write_line(expert.rounds_done, [build_row(HUB, {}, {}, expert.losses, {})], generator)

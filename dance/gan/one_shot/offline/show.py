@@ -13,7 +13,7 @@ from dance.base.write_text import escape_invisible
 from dance.data.common.images import format_count, format_shape
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.named_settings import flatten_settings
-from dance.gan.builtin.models.state import FITS, unflatten_fits
+from dance.gan.builtin.models.weights import FITS, unflatten_fits
 from dance.gan.common.pictures import column_names, columns_for, samples_png
 from dance.gan.common.torch_defaults import plain_torch
 from dance.gan.common.trained import TrainedGenerator
