@@ -164,6 +164,13 @@ def _ran(function: Callable[[int, int], Any], world_size: int) -> list[Any] | As
         return error
 
 
+def _share_one_core(*, is_fastest: bool) -> None:
+    """The other ranks then run almost only while the fastest one waits, which exposes races between them."""
+    os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})
+    if not is_fastest:
+        os.nice(19)
+
+
 def _work(
     function: Callable[..., Any], rank: int, world_size: int, folder: Path, pipe: Connection, args: Any
 ) -> None:
@@ -173,6 +180,8 @@ def _work(
 
     try:
         prepare(folder / f"stacks-{rank}")
+        if "DANCE_FASTEST_RANK" in os.environ:
+            _share_one_core(is_fastest=rank == int(os.environ["DANCE_FASTEST_RANK"]) % world_size)
         dance.set_num_threads(1)
         dist.init_process_group(
             "gloo",

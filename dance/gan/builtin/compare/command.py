@@ -31,7 +31,7 @@ DESCRIPTION = """Train several methods over several seeds under one budget, and 
 report.md, compare.png and compare.json to --out. Finished runs are kept, so the same command resumes after
 Ctrl-C, or with more methods, seeds or rounds.
 
-Without --methods it runs the paper's race, in six minutes on two idle cores: AC-GAN against MD-GAN and
+Without --methods it runs the paper's race, in four minutes on two idle cores: AC-GAN against MD-GAN and
 FL-GAN, each with dance's codecs and as published, on digits over emulated links that change. Flags replace
 the race's settings. The budget is --rounds, --megabytes for each D-Node, or --virtual-seconds.
 
