@@ -219,7 +219,8 @@ def _train_rank(call: _Call) -> Result:
         plan = meeting.agree(proposal)
         if not is_hub:
             config = settings if plan.resumes else dataclasses.replace(config, resume=settings.resume)
-        config = follow_plan(config, list_given(settings, call.named), plan, meeting.node)
+        with _register_models(config, call.models) as config:  # The plan of a resume has their names.
+            config = follow_plan(config, list_given(settings, call.named), plan, meeting.node)
         if call.announces and not plan.resumes:
             _announce(resolution)
         return _follow_plan(call, config, plan, stop, meeting)

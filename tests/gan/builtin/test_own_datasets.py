@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +13,7 @@ import torch
 from PIL import Image
 from processes import run_ranks
 from tiny_gan import as_rank
-from torch import Tensor
+from torch import Tensor, nn
 from torch.utils.data import Dataset, TensorDataset
 
 from dance.data import from_dataset, load
@@ -20,6 +21,7 @@ from dance.errors import DanceError
 from dance.gan import RunConfig, load_generator
 from dance.gan.builtin.data.node_data import run_data
 from dance.gan.builtin.data.reading import read_user_data
+from dance.gan.builtin.models import Models, NetShape
 from dance.gan.builtin.run import train
 
 pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
@@ -78,6 +80,26 @@ def test_every_process_passes_its_own_dataset(tmp_path: Path) -> None:
     apart, together = (load_generator(tmp_path / name) for name in ("apart", "together"))
     torch.testing.assert_close(apart.state_dict(), together.state_dict())
     assert apart.class_names == ("0", "1", "7")
+
+
+def linear_generator(shape: NetShape) -> nn.Module:
+    return nn.Sequential(nn.Linear(shape.latent, 64), nn.Unflatten(1, shape.image), nn.Tanh())
+
+
+def resume_own_generator(rank: int, folder: str, is_importable: bool) -> int:
+    config = replace(CONFIG, simulate=False, codec="none", out=folder)
+    own = sites()[f"node-{rank}" if rank else "test"]
+    models = Models(generator=linear_generator if is_importable else partial(linear_generator))
+    with as_rank(rank, config):
+        train(config, data=own, models=models)
+        torch.distributed.barrier()
+        return train(replace(config, resume=folder, rounds=4), data=own, models=models).rounds
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("is_importable", [True, False])
+def test_ranks_resume_with_the_networks_that_they_pass(tmp_path: Path, is_importable: bool) -> None:
+    assert run_ranks(resume_own_generator, 3, str(tmp_path), is_importable) == [4] * 3
 
 
 @pytest.mark.parametrize(
