@@ -130,4 +130,4 @@ def test_a_file_of_settings(tmp_path: Path, capsys: pytest.CaptureFixture[str]) 
         assert cli.main(["train", f"--config={file}"]) == 2
         assert error in capsys.readouterr().err
     assert cli.main(["train", "--config", str(tmp_path / "none.toml")]) == 2
-    assert "does not exist" in capsys.readouterr().err
+    assert "none.toml: cannot be read (No such file" in capsys.readouterr().err

@@ -13,12 +13,12 @@ import pytest
 import torch
 
 from dance.data import ImageData
-from dance.distributed.exchange import Message, SimulatedExchange
 from dance.errors import DanceError
 from dance.gan import RunConfig
 from dance.gan.builtin.data.node_data import NodeData
 from dance.gan.builtin.output import folder as run_folder
 from dance.gan.builtin.run import train
+from dance.gan.one_shot.post import Post
 from dance.gan.one_shot.private import method as moments
 from dance.gan.one_shot.private.node import Node
 from dance.gan.one_shot.private.noise import Draw
@@ -57,6 +57,7 @@ def given(form: str, place: Path, counts: Sequence[int], seed: int) -> ImageData
     return None
 
 
+@pytest.mark.released
 @pytest.mark.parametrize("form", ["folders", "arrays"])
 def test_only_the_sums_depend_on_private_images(
     form: str,
@@ -66,14 +67,13 @@ def test_only_the_sums_depend_on_private_images(
 ) -> None:
     """With the sums of other images, every message, file and printed line is that of another run."""
     public = NodeData(**dict(zip(("images", "labels"), images(3000, 5), strict=True)))
-    sent: list[tuple[int, int, str, bytes]] = []
-    deliver = SimulatedExchange.deliver
+    sent = []
+    send = Post.send
 
-    def recorded(
-        exchange: SimulatedExchange, outbox: Sequence[Message], expected: Sequence[object]
-    ) -> object:
-        sent.extend((m.source, m.target, m.kind, bytes(m.packet.to_bytes())) for m in outbox)
-        return deliver(exchange, outbox, expected)  # type: ignore[arg-type]
+    def recorded(post, source, target, topic, packets, **metadata):
+        for kind, packet in packets.items():
+            sent.append((kind, source, target, topic, metadata, bytes(packet.to_bytes())))
+        send(post, source, target, topic, packets, **metadata)
 
     def node(data: NodeData, terms: PrivacyParams, draw: Draw) -> Node:
         Node(data, terms, draw)  # which may refuse images
@@ -82,7 +82,7 @@ def test_only_the_sums_depend_on_private_images(
     def no_scores(*_: object, **__: object) -> None:
         raise DanceError("a network would have to be trained")
 
-    monkeypatch.setattr(SimulatedExchange, "deliver", recorded)
+    monkeypatch.setattr(Post, "send", recorded)
     monkeypatch.setattr(moments, "Node", node)
     monkeypatch.setattr(run_folder, "Classifier", no_scores)
     monkeypatch.setattr(os, "urandom", bytes)  # for the name of the run
@@ -111,7 +111,7 @@ def test_only_the_sums_depend_on_private_images(
         sent.clear()
         out.rename(tmp_path / f"run-{seed}")
     (files, messages, printed), (other_files, other_messages, other_printed) = found
-    assert {kind for _, _, kind, _ in messages} >= {"sum", "answer"}
+    assert {kind for kind, *_ in messages} >= {"sum", "answer"}
     assert messages == other_messages
     assert files.keys() == other_files.keys()
     assert [name for name in files if files[name] != other_files[name]] == []
