@@ -1,6 +1,6 @@
 """The scores of generated images, for `gan.evaluate`, `dance fit`, `dance evaluate` and `dance train`.
 
-**Begin with `scorer`.** It turns each set of images into a *summary* of features, and compares two of those.
+**Begin with `scorer`.** It summarizes the features of each set of images, and compares two such sets.
 
     features, classifier   its features: those of DINOv2, or of a small classifier for each data set
     distances, copies      KID, FID, coverage, recall and others, and the test for training images

@@ -55,7 +55,7 @@ class Worker(Role):
         self._rounds = Rounds(setup, self._mixer, self._unstepped, self.norm, self.sectors)
         self._training = LocalTraining(setup, self._mixer.vector, self.norm)
         self._conditions = ConditionWatch(setup.generators)
-        self._may_defer = "closing_round" in options.without and options.name != "auto"
+        self._may_defer = "closing_round" in options.without and mixer_type.resumes_apart
         self._mixed_step = 0  # of the last round with networks in this process
 
         # The current epoch.

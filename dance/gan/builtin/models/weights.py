@@ -1,6 +1,6 @@
 """A network's weights as files and messages have them: the trained ones as one vector, the others by name.
 
-The vector holds the parameters in the order of their names. A file is a flat dict with dotted names.
+The vector holds the parameters in the order of their names. Files have flat dicts with dotted names.
 """
 
 from __future__ import annotations
