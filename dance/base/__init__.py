@@ -9,7 +9,8 @@ tables, numbers                      the reader and the writer of all tables, an
 transcript, progress                 lines for the user, their copy in a log, and progress bars
 launch, forking, rendezvous, slurm   local processes, their store, and Slurm as a launcher
 program, startup, site_names         a user's program under `dance run` or `dance join`
-threads, interrupts, eager           the usable cores; blocks that Ctrl-C must not end, or torch.compile enter
+threads, memory                      the usable cores and bytes
+interrupts, eager                    blocks that Ctrl-C must not end, or torch.compile enter
 tcp, outbox                          measurements of connections, and counts of sent messages
 patching, instances                  changes to foreign objects and their undoing; the search for such objects
 lazy, moved, spelling                lazy names, the classes of old pickles, and aliases of arguments

@@ -19,8 +19,8 @@ from numpy.typing import NDArray
 
 from dance.base.changes import Change
 from dance.base.files import write_file
+from dance.base.memory import read_memory_limit
 from dance.base.write_text import make_file_name
-from dance.data.common.reading import read_memory_limit
 from dance.errors import DanceError
 from dance.gan.common.pictures import are_points, column_names, columns_for, png_of, samples_png
 from dance.gan.common.trained import TrainedGenerator, export, fits_16_bits

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import math
-import os
-import resource
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from importlib import import_module
 from pathlib import Path
 from typing import Any
 
 from dance import errors
+from dance.base.memory import read_memory_limit
 from dance.base.threads import count_usable_cores
 from dance.errors import DanceError, PictureError, UnavailableError
 
@@ -88,13 +87,3 @@ def check_memory(shape: Sequence[int], name: str) -> None:
             f"machine has {limit / 1e9:,.1f}; make them smaller with --image-size, take fewer, or "
             "keep your DataLoader with dance.gan.attach (docs/ac_gan.md)"
         )
-
-
-def read_memory_limit() -> float:
-    """Returns the bytes that this process may use: the least of the machine's, container's and own limit."""
-    limits = [float(resource.getrlimit(resource.RLIMIT_AS)[0])]
-    with suppress(ValueError, OSError, AttributeError):
-        limits.append(float(os.sysconf("SC_PAGE_SIZE")) * os.sysconf("SC_PHYS_PAGES"))
-    with suppress(ValueError, OSError):  # "max": no limit
-        limits.append(float(Path("/sys/fs/cgroup/memory.max").read_text()))
-    return min((limit for limit in limits if limit > 0), default=math.inf)

@@ -17,7 +17,7 @@ a script calls: `attach`, then `builder`, `gan` and `loop`. These serve them:
 
     batches, launchers   an epoch's iterator with its length, and connecting the ranks
     step_watch           what precedes any optimizer step
-    history, rescue      the bytes, rate and bits of each step, and a refused save at a server
+    history, rescue      the record and the log of the steps, and a refused save at a server
 
 Each of these imports only those below it:
 
@@ -25,7 +25,7 @@ Each of these imports only those below it:
     ac_gan                the G-Node and the D-Nodes of the model parallel layout
     data_parallel         the sites that hold both networks
     saving                checkpoints
-    diagnostics           refusals, warnings and progress lines
+    diagnostics           refusals and warnings
     cluster               who takes part
     links                 messages as bytes, in codecs that suit the measured link
     coding                tensors as bytes, by their shapes

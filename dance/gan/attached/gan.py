@@ -21,9 +21,9 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from dance.base.patching import PatchSet
 from dance.batch_norm import SampleNorms
+from dance.codecs.base import check_choice
 from dance.distributed.groups.connections import link_stats
 from dance.errors import PeerError
-from dance.gan.attached.base.arguments import check_one_of
 from dance.gan.attached.base.codecs import Tolerance
 from dance.gan.attached.base.loaders import count_samples, get_length
 from dance.gan.attached.base.role import GIVE_MAIN_DATA, LOG, MAIN_RANK, Notices, Role
@@ -32,7 +32,6 @@ from dance.gan.attached.batches import Batches
 from dance.gan.attached.builder import RoleBuilder
 from dance.gan.attached.cluster.attendance import Attendance
 from dance.gan.attached.cluster.private_world import find_script_group
-from dance.gan.attached.diagnostics.report import Report
 from dance.gan.attached.history import History
 from dance.gan.attached.loop import Loop
 from dance.gan.attached.rescue import Rescue, allow_saving, forbid_saving
@@ -75,7 +74,7 @@ class AttachedGan:
         self._notices = Notices()
         self._sample_norms = SampleNorms(builder.discriminators.modules)
         self._take_role(role)
-        self._history = History(role)
+        self._history = History(role, logs=self._has_peers_as_main)
         if builder.link is not None:
             builder.link.restart_trace(self._history.start_s)
         g_optimizer = builder.generators.optimizers[0] if self._is_served else None
@@ -321,7 +320,7 @@ class AttachedGan:
                 f"attach: expected max_error to be positive, got {max_error!r}; for exact samples pass "
                 'codec={"image": "none"} to attach'
             )
-        check_one_of("rounding", rounding, ("stochastic", "nearest"))
+        check_choice("attach", "rounding", rounding, ("stochastic", "nearest"))
         if not self._loop.in_body or self._script.is_private:  # its statistics would leave without noise
             return real
         tolerance = Tolerance(float(max_error or math.inf), is_stochastic=rounding == "stochastic")
@@ -507,8 +506,6 @@ class AttachedGan:
                 "attach: the loader is None, and no other rank has data, since this process runs alone; "
                 "give it a loader, or start sites with torchrun --nproc-per-node 3"
             )
-        if self._has_peers_as_main and self._steps.report is None:
-            self._steps.report = Report(self._role)
         self._attendance.begin(self.step)
         may_serve = self.rank == MAIN_RANK and not self._is_served
         if loader is None:
@@ -737,5 +734,4 @@ class AttachedGan:
             self._losses.close()  # after the last updates of a pipeline
             if self._builder.link is not None:
                 self._builder.link.close(drains=not failed)
-        if self._steps.report is not None:
-            self._steps.report.log_total()
+        self._history.log_total()

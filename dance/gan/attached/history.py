@@ -1,35 +1,51 @@
-"""`History`: the rows of `AttachedGan.history`."""
+"""`History`: the rows of `AttachedGan.history`, and the lines in which rank 0 logs its progress."""
 
 from __future__ import annotations
 
+import logging
 import math
 import time
 from statistics import fmean
 from typing import Any
 
-from dance.gan.attached.base.role import MAIN_RANK, Role
+from dance.base.write_text import format_bytes
+from dance.gan.attached.base.role import LOG, MAIN_RANK, Role
+from dance.gan.attached.base.rules import Method
 
 MAX_ROWS = 4096
+LOG_INTERVAL_S = 30.0
 _RAW_BITS = 32
+
+
+def is_diagnostic(record: logging.LogRecord) -> bool:
+    """Returns whether a `History` has logged ``record``."""
+    return record.pathname == is_diagnostic.__code__.co_filename
 
 
 class History:
     """Has a row for each step of ``role``. Whenever `MAX_ROWS` are reached, it keeps only every second."""
 
-    def __init__(self, role: Role) -> None:
+    def __init__(self, role: Role, *, logs: bool) -> None:
         self.role = role
         self.start_s = time.monotonic()
+        self._logs = logs
+        self._logged_method: Method | None = None
         self.restart()
 
     def restart(self) -> None:
         """Forgets the rows. A loaded state has another step, and may have other counters."""
         self._rows: list[dict[str, float]] = []
         self._stride = 1
-        self._last_step = self.role.progress.step
+        self._first_step = self._last_step = self._logged_step = self.role.progress.step
+        self._logged_s = time.monotonic()
         self._first_stats = self._last_stats = self.role.stats()
         self._is_closed = False
 
     def record_if_due(self) -> None:
+        if self._logs and self.role.progress.step > self._logged_step:
+            self._log_method()
+            if time.monotonic() >= self._logged_s + LOG_INTERVAL_S:
+                self._log_progress()
         if self.role.progress.step < self._last_step + self._stride:
             return
         if len(self._rows) >= MAX_ROWS:
@@ -79,3 +95,30 @@ class History:
         if "lag" in stats:
             row["lag"] = stats["lag"]
         return row
+
+    def _log_method(self) -> None:
+        """Logs the method once a batch has shown the script's noise, and again if it changes."""
+        if (method := self.role.method) != self._logged_method:
+            self._logged_method = method
+            LOG.warning("dance.gan: %s", method)
+
+    def _log_progress(self) -> None:
+        stats = self.role.stats()
+        step = self.role.progress.step
+        rate = (step - self._logged_step) / (time.monotonic() - self._logged_s)
+        parts = [f"step {step}", f"{rate:.2f} steps per second", f"{format_bytes(stats['bytes_sent'])} sent"]
+        parts += [f"{kind} in {codec}" for kind, codec in stats["codecs"].items()]
+        parts += [f"{name} {stats[name]}" for name in ("lag", "gossip_every") if name in stats]
+        LOG.warning("dance.gan: %s", ", ".join(parts))
+        self._logged_s = time.monotonic()
+        self._logged_step = step
+
+    def log_total(self) -> None:
+        num_steps = self.role.progress.step - self._first_step
+        if self._logs and num_steps > 0:
+            self._log_method()
+            stats = self.role.stats()
+            LOG.warning(
+                f"dance.gan: in total {num_steps} steps in {time.monotonic() - self.start_s:.0f} s; rank 0 "
+                f"sent {format_bytes(stats['bytes_sent'])} of {format_bytes(stats['raw_bytes'])} uncompressed"
+            )

@@ -14,8 +14,8 @@ from typing import Any
 from dance.batch_norm import SampleNorms
 from dance.errors import PeerError, RunEndedError
 from dance.gan.attached.base.loaders import BatchCounts, BatchSource, ContinuedLoader, EpochReader, Marker
-from dance.gan.attached.base.role import LOG, Position, Role
-from dance.gan.attached.diagnostics.habits import COUNT_STEPS, IdleEpochs
+from dance.gan.attached.base.role import Position, Role
+from dance.gan.attached.diagnostics.habits import IdleEpochs
 from dance.gan.attached.diagnostics.stalls import CollectiveWatch
 from dance.gan.attached.saving.checkpoints import Checkpoints
 from dance.gan.attached.saving.script_state import ScriptState
@@ -97,15 +97,6 @@ class Loop:
         finally:
             self.is_working = False
 
-    def _explain_skipping(self) -> None:
-        """Tells a script that starts at epoch 0 in a more advanced run why its first loops yield nothing."""
-        if self.epoch == 0 and self._role.run_epoch > 0:
-            LOG.warning(
-                f"dance.gan: this rank has joined a run in epoch {self._role.run_epoch}, so as many "
-                "loops over gan.batches yield nothing. If the script skips finished epochs itself, they are "
-                "skipped twice; loop over range(gan.epoch, epochs) instead"
-            )
-
     def _begin_epoch(self, length: int | None, weight: float) -> int | None:
         """Begins an epoch with the other ranks.
 
@@ -119,16 +110,8 @@ class Loop:
         self._resumed_batches = 0
         if not self._role.is_behind_run:  # a rank that is behind skips epochs on purpose
             self._idle_epochs.check(self._progress.step)  # raises after many epochs without a step
-        first_step = self._progress.step
-        try:
-            until_step = self._role.begin_epoch(remaining_batches, weight)
-        except PeerError:
-            has_stopped_between_epochs = first_step > 0 and self._progress.step == first_step
-            if weight == 0 and has_stopped_between_epochs:
-                LOG.error(f"dance.gan: the scripts of the sites may have ended. {COUNT_STEPS}")
-            raise
+        until_step = self._role.begin_epoch(remaining_batches, weight)
         if until_step is None:
-            self._explain_skipping()
             self._end_epoch()
         else:
             self.in_epoch = True

@@ -9,6 +9,7 @@ from typing import Literal, get_args
 
 from dance.batch_norm.finding import refuse_scripted_norms
 from dance.codecs import Like
+from dance.codecs.base import check_choice
 from dance.distributed.exchange import Cadence
 from dance.gan.attached.ac_gan.d_node import DNode
 from dance.gan.attached.ac_gan.g_node import GNode
@@ -16,7 +17,6 @@ from dance.gan.attached.ac_gan.main_site import MainSite
 from dance.gan.attached.ac_gan.sharing.base import Sharing
 from dance.gan.attached.ac_gan.sharing.gossip import GossipBeforeFeedback, SlicedGossip
 from dance.gan.attached.ac_gan.sharing.swap import Swap
-from dance.gan.attached.base.arguments import check_one_of
 from dance.gan.attached.base.codecs import Codecs, Setting
 from dance.gan.attached.base.role import MAIN_RANK, Role
 from dance.gan.attached.base.rules import (
@@ -138,9 +138,9 @@ class MethodSpec:
 def find_spec(name: str, layout: Layout | None, pipeline: Pipeline) -> tuple[MethodSpec, Pipeline]:
     """Returns the method that these arguments of `attach` select, and its pipeline."""
     specs = {spec.name: spec for spec in METHODS}
-    check_one_of("method", name, list(specs))
+    check_choice("attach", "method", name, tuple(specs))
     if layout is not None:
-        check_one_of("layout", layout, get_args(Layout.__value__))
+        check_choice("attach", "layout", layout, get_args(Layout.__value__))
     if pipeline not in (None, "auto") and not (type(pipeline) is int and 0 <= pipeline <= MAX_LAG):
         raise ValueError(
             f'attach: expected pipeline to be "auto" or a lag of 0 to {MAX_LAG} steps, got {pipeline!r}'

@@ -14,7 +14,6 @@ from dance.base.patching import PatchSet
 from dance.distributed.devices.pcie import are_finite
 from dance.gan.attached.base.role import LOG, USE_DATA_PARALLEL, Role
 from dance.gan.attached.diagnostics.habits import refuse_step_outside
-from dance.gan.attached.diagnostics.report import Report
 from dance.gan.attached.loop import Loop
 
 type LossFunction = Callable[[int], Tensor | None]
@@ -26,7 +25,6 @@ class StepWatch:
     def __init__(
         self, role: Role, loop: Loop, joint_optimizers: Sequence[Optimizer], rescue: Callable[[], str]
     ) -> None:
-        self.report: Report | None = None
         self._has_stepped = False  # in this epoch
         self._role = role
         self._loop = loop
@@ -54,7 +52,7 @@ class StepWatch:
         return [(id(grad), grad._version) for grad in grads if grad is not None]
 
     def before_step(self, optimizer: Optimizer, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
-        """Checks, logs and saves when that is due. Torch calls this hook before any optimizer steps."""
+        """Checks, and saves when that is due. Torch calls this hook before any optimizer steps."""
         if optimizer not in self._role.models.optimizers:
             if self._loop.in_body and self._joint_optimizers:
                 self._check_third_optimizer(optimizer)
@@ -63,8 +61,6 @@ class StepWatch:
             self._check_step_outside(optimizer, has_closure=any(map(callable, (*args[1:], *kwargs.values()))))
         self._has_stepped = True
         # Rank 0 steps its optimizer even if it has no data, and so never runs the body of the loop.
-        if self.report is not None:
-            self.report.log_if_due()
         if not self._role.takes_data:
             self._loop.save_if_due()
 

@@ -24,7 +24,7 @@ from dance.base.transcript import SILENT
 from dance.data import ImageData
 from dance.data.sets.sources import list_dataset_names
 from dance.errors import needed_by
-from dance.gan.attached.diagnostics.report import is_diagnostic
+from dance.gan.attached.history import is_diagnostic
 from dance.gan.builtin.config import HUB, RunConfig, under_torchrun
 from dance.gan.builtin.config.named_settings import list_given
 from dance.gan.builtin.config.validation import check_names, validate

@@ -10,8 +10,8 @@ from functools import partial
 from pathlib import Path
 
 from dance.base.files import lock_folder
+from dance.base.memory import read_memory_limit
 from dance.base.transcript import say
-from dance.data.common.reading import read_memory_limit
 from dance.gan.common.ranks import launch_ranks
 from dance.gan.common.settings import PRIVATE
 from dance.gan.fitting.config import FitConfig

@@ -65,7 +65,7 @@ class _LateFile(logging.Handler):
 
 def route_messages(out: Path, rank: int, site_names: Sequence[str]) -> None:
     """Ranks of one machine append to one file. A run goes on without a log if it cannot be written."""
-    from dance.gan.attached.diagnostics.report import is_diagnostic  # it loads torch
+    from dance.gan.attached.history import is_diagnostic  # it loads torch
 
     names = ["hub", *site_names]
     logger = logging.getLogger("dance")

@@ -102,3 +102,28 @@ def test_local_sgd_moves_a_layer_only_while_some_site_trains_it():
     first, second = run_ranks(freeze_by_epoch, 2)
     assert torch.equal(first, second)
     assert [bool(change.any()) for change in first.diff(dim=0)] == [False, True, False, True]
+
+
+def freeze_after_training(rank):
+    """Returns by how much a layer has moved while it was frozen, for each way of sharing."""
+    changes = {}
+    for name, options in {"gossip": {}, "mean": {"topology": "hub"}, "swap": {"method": "md-gan"}}.items():
+        torch.manual_seed(rank)
+        generator, discriminator = mlp(4, 6), mlp(6, 50, 50, 1)
+        g_adam, d_adam = adams(generator, discriminator)
+        gan = attach(generator, discriminator, g_adam, d_adam, every=2, **options)
+        layer = discriminator[0]
+        for _, fake in gan.samples(range(16), inputs=lambda _, gan=gan: gan.randn(8, 4)):
+            if gan.step == 8:
+                layer.requires_grad_(False)
+                frozen = layer.weight.detach().clone()
+            descend(d_adam, d_loss(discriminator(torch.randn(8, 6) + rank), discriminator(fake.detach())))
+            descend(g_adam, -discriminator(fake).mean())
+        gan.close()
+        changes[name] = float((layer.weight - frozen).abs().max())
+    return changes
+
+
+@pytest.mark.processes
+def test_a_layer_that_is_frozen_after_some_training_keeps_its_values():
+    assert run_ranks(freeze_after_training, 2) == [{"gossip": 0.0, "mean": 0.0, "swap": 0.0}] * 2

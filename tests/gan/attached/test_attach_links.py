@@ -112,7 +112,7 @@ def test_a_long_history_keeps_evenly_spaced_rows_and_the_present_step():
     role = SimpleNamespace(
         progress=progress, stats=lambda: {"bytes_sent": progress.step, "raw_bytes": 8 * progress.step}
     )
-    rows = history.History(role)
+    rows = history.History(role, logs=False)
     for progress.step in range(20_001):
         rows.record_if_due()
     progress.step += 1

@@ -13,7 +13,7 @@ from processes import run_ranks
 from torch import nn
 
 from dance.gan import attach
-from dance.gan.attached.diagnostics import report
+from dance.gan.attached import history
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 both_layouts = pytest.mark.parametrize("layout", ["model-parallel", "data-parallel"])
@@ -90,7 +90,7 @@ def test_each_habit_is_named_once_at_the_rank_that_has_it():
 def careful_script(rank, layout):
     networks = make_networks()
     gan = attach(*networks, layout=layout, every=1)
-    report.INTERVAL_S = 0.0
+    history.LOG_INTERVAL_S = 0.0
     for _ in gan.batches(range(8) if rank or layout == "data-parallel" else None):
         train_step(networks, gan.randn(BATCH, 4))
     gan.close()

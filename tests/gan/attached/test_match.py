@@ -180,7 +180,7 @@ def match_to_the_nearest(rank, pipeline):
     g, d = Perfect([real]), nn.Linear(1, 1)
     g_sgd, d_sgd = (torch.optim.SGD(network.parameters(), 0.0) for network in (g, d))
     gan = attach(g, d, g_sgd, d_sgd, method="ac-gan", pipeline=pipeline)
-    with pytest.raises(ValueError, match='"stochastic", "nearest", got'):
+    with pytest.raises(ValueError, match=r"stochastic\|nearest, got"):
         gan.match(real, rounding="down")
     errors = []
     for _, [fake] in gan.samples(range(6) if rank else None, lambda _: torch.zeros(1)):

@@ -301,7 +301,7 @@ def mistakes(rank, main_has_data, _):
         script.step(fake)
     assert len(norms) == 2 * (rank == 0)
     if rank == 1:
-        with pytest.raises(RuntimeError, match="G-Node met this"):
+        with pytest.raises(RuntimeError, match="rank 0 has logged this"):
             next(script.gan.samples([torch.randn(BATCH, 5)], torch.randn_like))
     else:
         assert len(script.train(range(6))) == 6 * script.is_site

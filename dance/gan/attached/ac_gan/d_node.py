@@ -33,7 +33,7 @@ from dance.gan.attached.base.codecs import Tolerance
 from dance.gan.attached.base.loaders import BatchSource
 from dance.gan.attached.base.model_set import State
 from dance.gan.attached.base.modes import ContainerWatch
-from dance.gan.attached.base.role import LOG, MAIN_RANK, Notices, Role
+from dance.gan.attached.base.role import LOG, MAIN_RANK, Role
 from dance.gan.attached.base.sampler import Sampler
 from dance.gan.attached.cluster.donation import donate_networks
 from dance.gan.attached.cluster.groups import RunStatus, check_main_is_present, find_run_status
@@ -42,6 +42,8 @@ from dance.gan.attached.diagnostics.data_guard import DataGuard
 from dance.gan.attached.diagnostics.habits import tell_seed
 from dance.gan.attached.links.peer_links import Links
 from dance.gan.noise.sectors import Sectors
+
+_BACKUP_STEPS = 20
 
 
 class DNode(Role):
@@ -72,7 +74,7 @@ class DNode(Role):
         self._writer = OrderWriter(self, self._generator)
         self._sharing = sharing(setup, links)
         self._blended_norms = BlendedNorms(setup.discriminators, options, self.sectors)
-        self._mean = Mean(setup.discriminators, options, links)
+        self._mean = Mean(setup.discriminators, options, links, self._sharing)
         self.norm = self._mean.norm
         self._hooks = [each.register_step_post_hook(self._meet_in_step) for each in self.models.optimizers]
         self._tuning = protocol.Tuning(options.first_lag, options.method.every)
@@ -81,7 +83,6 @@ class DNode(Role):
         self._main_has_data = False  # whether rank 0 is in this site's ring
         self._waiting_state: State | None = None  # of a ring with rank 0, until that is formed
         self._retired_state: object = None  # of a method of an earlier release, until training goes on
-        self._notices = Notices()
         self._sampler: Sampler | None = None  # of the next epoch, if that orders its samples
         self._hello: protocol.Hello | None = None  # of the latest epoch in which this site has taken part
         self._start: protocol.EpochStart | None = None  # None between epochs, and at first in a new group
@@ -169,7 +170,7 @@ class DNode(Role):
         summary = self._mean.summarize(step) if is_due else None
         has_lost_feedback = self._generator.gradients.num_lost > self._num_lost_feedback
         self._num_lost_feedback = self._generator.gradients.num_lost
-        if has_lost_feedback:
+        if has_lost_feedback or step % _BACKUP_STEPS == 0:
             self._sharing.repair()
         busy_s = time.monotonic() - self._links.wait_s
         with defer_interrupt():
@@ -318,12 +319,6 @@ class DNode(Role):
         has_all_sites = take_result(bool, answer)
         if has_all_sites:
             self._sharing.exchange(self._tuning)
-        elif not is_idle:
-            self._notices.log_once(
-                "skipped",
-                f"in step {self.progress.step} only some sites have stepped their discriminators. The "
-                'gossip of every such step is skipped; if that is frequent, pass pipeline="auto"',
-            )
         return has_all_sites
 
     # The beginning and the end of an epoch
@@ -388,6 +383,7 @@ class DNode(Role):
             self._sharing.restart(self._sites, are_equal=False)
             self._mean.forget_shared()
         self._mean.begin_epoch()
+        self._sharing.repair()  # the weights may have been loaded or copied
         self._skip_to(self._start.first_step)
 
     def _admit_main(self, new_sites: Sequence[int]) -> None:

@@ -3,18 +3,13 @@
 from __future__ import annotations
 
 import builtins
-import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from pathlib import Path
-
-import torch
 
 from dance.gan.attached.base.role import LOG
 
 _MAX_TEXT_LENGTH = 2000
-_LIBRARY_FOLDERS = (Path(torch.__file__).parent, Path(__file__).parents[2])
 
 
 @dataclass(frozen=True)
@@ -42,10 +37,10 @@ class Failures:
     def record(self, site: int, action: str, error: Exception) -> None:
         """Logs that ``action``, such as "forward pass", has failed for ``site``, and keeps the error."""
         text = str(error)[:_MAX_TEXT_LENGTH]
-        origin = f"{type(error).__name__} in the generator's {action} for site {site}{_locate(error)}"
-        LOG.warning(f"dance.gan: {origin}, which is raised at that site: {text}")
+        origin = f"{type(error).__name__} in the generator's {action} for site {site}"
+        LOG.warning(f"dance.gan: {origin}, which is raised at that site", exc_info=error)
         builtin_type = next(base for base in type(error).__mro__ if base.__module__ == "builtins")
-        failure = Failure(builtin_type.__name__, f"{text}\nattach: the G-Node met this {origin}")
+        failure = Failure(builtin_type.__name__, f"{text}\nattach: rank 0 has logged this {origin}")
         self._unreported.setdefault(site, failure)
 
     @contextmanager
@@ -59,12 +54,3 @@ class Failures:
     def pop(self, site: int) -> Failure | None:
         """Returns the first failure of ``site`` since its last reply."""
         return self._unreported.pop(site, None)
-
-
-def _locate(error: Exception) -> str:
-    """Returns the innermost line of the user's code in the traceback, as " (file, line n)", or ""."""
-    for frame in reversed(traceback.extract_tb(error.__traceback__)):
-        path = Path(frame.filename)
-        if not any(path.is_relative_to(folder) for folder in _LIBRARY_FOLDERS):
-            return f" ({path.name}, line {frame.lineno})"
-    return ""

@@ -7,10 +7,7 @@ import time
 from collections import deque
 from collections.abc import Collection, Mapping
 from contextlib import suppress
-from statistics import fmean
 from typing import Any
-
-import torch
 
 from dance.base.interrupts import defer_interrupt
 from dance.distributed.recovery import Roster
@@ -27,7 +24,6 @@ from dance.gan.attached.ac_gan.standby import StallWatch
 from dance.gan.attached.ac_gan.tuner import Tuner
 from dance.gan.attached.base.model_set import State
 from dance.gan.attached.base.role import LOG, MAIN_RANK, Progress, Role
-from dance.gan.attached.base.rules import describe_interval
 from dance.gan.attached.cluster.groups import RunStatus, check_main_is_present, find_run_status
 from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.links.peer_links import Links
@@ -334,10 +330,9 @@ class GNode(Role):
         self._division.regroup()
         if summaries := {site: report.summary for site, report in reports.items() if report.summary}:
             numel = sum(parameter.numel() for parameter in self._discriminators.trained_parameters())
-            mean = average(summaries, self._division.weights, numel, self.progress.step)
-            self.mailboxes.broadcast(mean)
-            for site in self.mailboxes.queues:
-                self._links.saved_in_next[site] += torch.float32.itemsize * numel - len(mean.weights)
+            mean, statistics = average(summaries, self._division.weights, numel, self.progress.step)
+            weights = self._links.pack(mean, self.mailboxes.peers)
+            self.mailboxes.broadcast(protocol.Summary(weights, statistics))
         self._tuner.follow_noise(self.sectors)
 
     def _answer_hellos(self, messages: Mapping[int, protocol.SiteMessage]) -> None:
@@ -445,15 +440,6 @@ class GNode(Role):
     def load_state_dict(self, state: State) -> None:
         super().load_state_dict(state)
         self.generator.load_state_dict(state)
-
-    def describe_choices(self) -> list[str]:
-        wait_s = fmean(self._waits_s.values() or [0.0])
-        gossip = describe_interval(self._tuner.gossip_every)
-        return [
-            f"lag {self._tuner.lag}",
-            f"each weight gossiped {gossip}",
-            f"a site has waited {wait_s:.1f} s",
-        ]
 
     def stats(self) -> dict[str, Any]:
         return {

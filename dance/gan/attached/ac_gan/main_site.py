@@ -145,9 +145,6 @@ class MainSite(DNode):
         super().load_state_dict(state)
         self._g_node.generator.load_state_dict(state)
 
-    def describe_choices(self) -> list[str]:
-        return self._g_node.describe_choices()
-
     def stats(self) -> dict[str, Any]:
         return self._g_node.stats()
 

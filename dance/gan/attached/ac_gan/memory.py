@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import mmap
 from collections.abc import Collection, Iterator
-from contextlib import contextmanager, suppress
-from pathlib import Path
+from contextlib import contextmanager
 
 import torch
 
+from dance.base.memory import read_free_memory, read_peak_memory, read_used_memory
 from dance.gan.attached.base.rules import MAX_LAG
 
 # A backward pass needs memory too, and a step without feedback keeps its graph for one more round.
 _SPARE_FLIGHTS = 2
-_CGROUP = Path("/sys/fs/cgroup")
 _PROBE_FLIGHTS = 8  # the free memory is read for so many first steps, and then for one in so many
 
 
@@ -51,34 +49,15 @@ class MemoryMeter:
 
 
 def _read_peak_nbytes(device: torch.device) -> int:
-    if device.type == "cuda":
-        return torch.cuda.max_memory_allocated(device)
-    with suppress(OSError, ValueError):
-        return 1024 * _read_field(Path("/proc/self/status"), "VmHWM:")
-    return 0
+    return torch.cuda.max_memory_allocated(device) if device.type == "cuda" else read_peak_memory()
 
 
 def _read_used_nbytes(device: torch.device) -> int:
-    if device.type == "cuda":
-        return torch.cuda.memory_allocated(device)
-    with suppress(OSError):
-        return mmap.PAGESIZE * int(Path("/proc/self/statm").read_text().split()[1])
-    return 0
+    return torch.cuda.memory_allocated(device) if device.type == "cuda" else read_used_memory()
 
 
 def _read_free_nbytes(device: torch.device) -> int:
-    if device.type == "cuda":
-        free_nbytes, _ = torch.cuda.mem_get_info(device)
-        return free_nbytes + torch.cuda.memory_reserved(device) - torch.cuda.memory_allocated(device)
-    limits = [1 << 60]
-    with suppress(OSError, ValueError):
-        limits.append(1024 * _read_field(Path("/proc/meminfo"), "MemAvailable:"))
-        limits.append(
-            int((_CGROUP / "memory.max").read_text()) - _read_field(_CGROUP / "memory.stat", "anon")
-        )
-    return min(limits)
-
-
-def _read_field(path: Path, name: str) -> int:
-    words = path.read_text().split()
-    return int(words[words.index(name) + 1])
+    if device.type != "cuda":
+        return read_free_memory()
+    free_nbytes, _ = torch.cuda.mem_get_info(device)
+    return free_nbytes + torch.cuda.memory_reserved(device) - torch.cuda.memory_allocated(device)

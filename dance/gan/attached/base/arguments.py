@@ -16,6 +16,7 @@ from torch.optim import Optimizer
 from dance.base.read_text import add_error_context
 from dance.base.records import Count, Positive, PositiveInt, convert
 from dance.batch_norm.finding import is_batch_norm, is_scripted_norm
+from dance.codecs.base import check_choice
 from dance.gan.attached.base.model_set import ModelSet, list_head_norms
 from dance.gan.attached.base.role import USE_DATA_PARALLEL
 from dance.gan.attached.base.rules import DEFAULT_GOSSIP_EVERY, BatchNormSetting, Options, Rule
@@ -123,17 +124,11 @@ def check_can_share(options: Options, generators: ModelSet, discriminators: Mode
         )
 
 
-def check_one_of(name: str, value: object, values: Sequence[str]) -> None:
-    if value not in values:
-        listing = ", ".join(f'"{allowed}"' for allowed in values)
-        raise ValueError(f"attach: expected {name} to be one of {listing}, got {value!r}")
-
-
 def parse_rules(without: Rule | Collection[Rule]) -> frozenset[Rule]:
     """Returns the rules that the argument ``without`` names. Raises ValueError for an unknown one."""
     rules = list(without) if isinstance(without, Collection) and not isinstance(without, str) else [without]
     for rule in rules:
-        check_one_of("each rule in `without`", rule, get_args(Rule.__value__))
+        check_choice("attach", "without", rule, get_args(Rule.__value__))
     return frozenset(rules)
 
 
@@ -177,7 +172,7 @@ def check_options(options: Options, weight: float | str) -> None:
     """Raises ValueError if an argument of `attach` has an invalid value."""
     with add_error_context("attach: "):
         convert(vars(options), _Arguments)
-    check_one_of("batch_norm", options.batch_norm, get_args(BatchNormSetting.__value__))
+    check_choice("attach", "batch_norm", options.batch_norm, get_args(BatchNormSetting.__value__))
     if weight != "data" and (isinstance(weight, str) or not 0 < weight < math.inf):
         raise ValueError(f'attach: expected a weight above 0 or "data", got {weight!r}')
     if options.await_hub and not options.has_checkpoints:

@@ -43,17 +43,12 @@ class ModelSet:
     def trained_parameters(self) -> list[Tensor]:
         """Returns the parameters of the optimizers, each once."""
         groups = [group for optimizer in self.optimizers for group in optimizer.param_groups]
-        return _drop_repeats([parameter for group in groups for parameter in group["params"]])
+        return list(dict.fromkeys(parameter for group in groups for parameter in group["params"]))
 
     def list_unfrozen_parameters(self) -> list[Tensor]:
         """A script that has frozen them all thaws them for each step."""
         parameters = self.trained_parameters()
         return [parameter for parameter in parameters if parameter.requires_grad] or parameters
-
-    def find_moving(self) -> set[Tensor]:
-        """Returns the trained parameters that are not frozen, or only between the script's steps."""
-        stepped = {parameter for optimizer in self.optimizers for parameter in optimizer.state}
-        return stepped | {x for x in self.trained_parameters() if x.requires_grad or x.grad is not None}
 
     def tensors(self) -> list[Tensor]:
         """Returns all parameters and buffers, each once."""
@@ -61,14 +56,14 @@ class ModelSet:
         for module in self.modules:
             tensors.extend(module.parameters())
             tensors.extend(module.buffers())
-        return _drop_repeats(tensors)
+        return list(dict.fromkeys(tensors))
 
     def list_buffers(self) -> list[Tensor]:
-        return _drop_repeats([buffer for module in self.modules for buffer in module.buffers()])
+        return list(dict.fromkeys(buffer for module in self.modules for buffer in module.buffers()))
 
     def layers(self) -> list[nn.Module]:
         """Returns the networks and all their submodules, each once."""
-        return _drop_repeats([layer for module in self.modules for layer in module.modules()])
+        return list(dict.fromkeys(layer for module in self.modules for layer in module.modules()))
 
     def list_batch_norms(self) -> list[nn.Module]:
         return [layer for layer in self.layers() if is_batch_norm(layer)]
@@ -132,9 +127,3 @@ def list_head_norms(discriminators: ModelSet) -> list[nn.BatchNorm1d]:
                 layer for layer in layers if type(layer) is nn.BatchNorm1d and layer.track_running_stats
             ]
     return list(dict.fromkeys(norms))
-
-
-def _drop_repeats[T](values: list[T]) -> list[T]:
-    """Returns the first occurrence of every object. It compares identities, since tensors overload ``==``."""
-    values_by_id = {id(value): value for value in values}
-    return list(values_by_id.values())

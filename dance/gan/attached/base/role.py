@@ -198,10 +198,6 @@ class Role:
         """Returns ``real`` with the rounding of this step's samples."""
         return real
 
-    def describe_choices(self) -> list[str]:
-        """Returns phrases for the progress line: what this role has chosen beside the codecs."""
-        return []
-
     def begin_epoch(self, length: int, weight: float) -> int | None:
         """Begins an epoch with a loader of at least ``length`` batches; ``weight`` is 0 without data.
 

@@ -14,7 +14,7 @@ from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.data_parallel.messages import Outcome
 from dance.gan.attached.data_parallel.mixer import Change, Mixer
 from dance.gan.attached.links.peer_links import Links
-from dance.gan.attached.links.wire import pack_packet, unpack_packet
+from dance.gan.attached.links.wire import unpack_packet
 from dance.gossip import GossipOptions
 from dance.gossip.node import GossipNode
 
@@ -77,8 +77,7 @@ class Gossip(Mixer):
             is_whole = not self._knows_copies and node.round < node.topology.period
             node.codec = WHOLE_CODEC if is_whole and not isinstance(codec, Uncompressed | Lossless) else codec
         for peer, packet in node.encode().items():
-            data = pack_packet(packet)
-            self.links.send({peer: data}, saved_nbytes=self.vector.nbytes - len(data), is_gossip=True)
+            self.links.send({peer: self.links.pack(packet, [peer])}, is_gossip=True)
         arrived = {peer: self.links.receive(peer, Tensor, is_gossip=True) for peer in node.peers}
         node.receive({peer: unpack_packet(data, numel, peer) for peer, data in arrived.items()})
 

@@ -26,7 +26,7 @@ from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.data_parallel.messages import Outcome
 from dance.gan.attached.data_parallel.mixer import Change, Mixer
 from dance.gan.attached.links.peer_links import Links
-from dance.gan.attached.links.wire import pack_packet, unpack_packet
+from dance.gan.attached.links.wire import unpack_packet
 
 _MIN_PART_NUMEL = 2048  # of a parameter that is a part by itself
 _MIN_SHARD_NUMEL = 1 << 14  # a message for fewer weights costs more CPU time than it saves on the link
@@ -112,10 +112,8 @@ class Mean(Mixer):
     def _send(self, change: Change, shard: range, peers: Sequence[int]) -> Packet | None:
         spans = self._list_spans(shard, change.is_trained)
         packet = self._encode(change, spans, peers) if spans else None
-        data = None if packet is None else pack_packet(packet)
-        saved_nbytes = 0 if data is None else self.vector.element_size() * _count(spans) - len(data)
-        message = _Shard(change.is_trained, data)
-        self.links.send(dict.fromkeys(peers, message), saved_nbytes=saved_nbytes, is_gossip=True)
+        data = None if packet is None else self.links.pack(packet, peers)
+        self.links.send(dict.fromkeys(peers, _Shard(change.is_trained, data)), is_gossip=True)
         return packet
 
     def _encode(self, change: Change, spans: Sequence[slice], peers: Sequence[int]) -> Packet:

@@ -7,8 +7,7 @@ sites know its length, unless no loader has one; then they ask each other before
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, replace
 from typing import Any, TypeGuard, cast
 
@@ -18,6 +17,7 @@ from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from dance.base.read_text import add_error_context
 from dance.batch_norm import AllSitesNorm, find_layers_before_head
 from dance.codecs import Like
 from dance.distributed.groups.meters import GroupLink
@@ -300,7 +300,7 @@ class SynchronousSite(Role):
         if self.progress.step < epoch.until_step and not self._has_left:
             return False
         is_busy = torch.tensor([not is_done], dtype=torch.float32, device="cpu")
-        with _add_remedy("If this site's iterator is used up, pass a loader that can be read again"):
+        with add_error_context("", ". If an iterator is used up, pass a loader that can be read again"):
             num_busy = self._lockstep.add_up(f"the end of epoch {epoch.number}", lambda _: is_busy)
         if num_busy is None:
             return None
@@ -328,7 +328,7 @@ class SynchronousSite(Role):
         # Sums of such short leading parts are exact in float32.
         leading = values.bfloat16().double()
         parts = torch.cat([leading, values - leading])
-        with _add_remedy("Put calls that only some sites make, as for samples, under torch.no_grad()"):
+        with add_error_context("", ". Put calls that only some sites make under torch.no_grad()"):
             sums = self._lockstep.add_up("the statistics of a BatchNorm", lambda _: parts)
         return values if sums is None else sums.double().view(2, -1).sum(0).to(values.device)
 
@@ -367,15 +367,6 @@ class SynchronousSite(Role):
         self._lockstep.close()
         self.norm.remove()
         self._cluster.close(finished=not failed)
-
-
-@contextmanager
-def _add_remedy(remedy: str) -> Iterator[None]:
-    """Adds a sentence to the error about sites that step differently, if a round in the block raises it."""
-    try:
-        yield
-    except ValueError as error:
-        raise ValueError(f"{error}. {remedy}").with_traceback(error.__traceback__) from None
 
 
 def _join_networks(generators: ModelSet, discriminators: ModelSet) -> nn.Module:

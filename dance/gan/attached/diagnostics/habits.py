@@ -17,10 +17,6 @@ from dance.gan.attached.base.role import GIVE_MAIN_DATA, LOG, EpochAndStep
 # Its loop counts as endless only beyond both of these limits.
 _MAX_IDLE_EPOCHS = 1000
 _MAX_IDLE_S = 10.0
-COUNT_STEPS = (
-    "A rank without data never runs the body of the loop over gan.batches, so a counter there does not "
-    f"advance; count with gan.step, or {GIVE_MAIN_DATA}"
-)
 _PUBLIC_SEEDS = 100_000
 
 
@@ -45,7 +41,8 @@ class IdleEpochs:
         if self._num_idle_epochs > _MAX_IDLE_EPOCHS and time.monotonic() - self._idle_since_s >= _MAX_IDLE_S:
             raise RuntimeError(
                 f"attach: the scripts of its peers have ended after {step} steps, but this rank keeps "
-                f"calling gan.batches. {COUNT_STEPS}"
+                "calling gan.batches. A rank without data never runs the body of that loop, so a counter "
+                f"there does not advance; count with gan.step, or {GIVE_MAIN_DATA}"
             )
 
 

@@ -24,7 +24,8 @@ from dance.base.interrupts import defer_interrupt
 from dance.base.outbox import note_sent
 from dance.base.records import convert
 from dance.codecs import Codec
-from dance.codecs.packet import derive_seed
+from dance.codecs.packet import Packet, derive_seed
+from dance.distributed.devices.pcie import Downloads
 from dance.distributed.exchange import REQUEST_AND_REPLY, Cadence, Channels, Count
 from dance.errors import PeerError, blame_sender
 from dance.gan.attached.base.codecs import MODEL, Codecs, check_gossip_codec
@@ -74,7 +75,7 @@ class Links:
         self.rates = LinkRates(node)
         self.matcher = Matcher()
         self.tallies: dict[int, Tally] = defaultdict(Tally)
-        self.saved_in_next = Counter[int]()  # by peer, the bytes that a packet within its next message saves
+        self._saved_nbytes = Counter[int]()  # by peer, through the packets of its next message
         self._encoders: dict[int, Encoder] = {}
         self._sent_allowances: dict[Shape, Allowance] = {}
         self._channels: Channels | None = None
@@ -144,19 +145,16 @@ class Links:
     def get_clock_offset_s(self, peer: int) -> float | None:
         return self._require_channels().get_clock_offset_s(peer)
 
-    def send(
-        self,
-        messages: Mapping[int, object],
-        kinds: Mapping[Tensor, str] | None = None,
-        *,
-        saved_nbytes: int = 0,
-        is_gossip: bool = False,
-    ) -> None:
-        """Starts to send a nested value to each peer. Tensors that are not in ``kinds`` travel exactly.
+    def pack(self, packet: Packet, peers: Iterable[int]) -> Tensor:
+        """Returns a packet of weights as a tensor for the next message to each of ``peers``."""
+        data = wire.pack_bytes(Downloads([packet]).get_packet(packet).to_bytes())
+        self._saved_nbytes.update(dict.fromkeys(peers, torch.float32.itemsize * packet.numel - len(data)))
+        return data
 
-        ``saved_nbytes`` is for the statistics: the bytes that the caller's own compression has saved per
-        message.
-        """
+    def send(
+        self, messages: Mapping[int, object], kinds: Mapping[Tensor, str] = {}, *, is_gossip: bool = False
+    ) -> None:
+        """Starts to send a nested value to each peer. Tensors that are not in ``kinds`` travel exactly."""
         channels = self._require_channels()
         if not messages:
             return
@@ -166,7 +164,7 @@ class Links:
             report = self.rates.make_report(peer, channels.get_speedup(peer))
             envelope = [wire.to_values(value), is_gossip, report, self._list_new_allowances(peer)]
             structures[peer], own_tensors = trees.split(envelope)
-            leaves[peer] = self._choose_codecs(peer, own_tensors, kinds or {})
+            leaves[peer] = self._choose_codecs(peer, own_tensors, kinds)
         tensors = encode_messages({self._encoders[peer]: leaves[peer] for peer in leaves}, self.progress.step)
         contents = {}
         for peer, encodings in zip(messages, tensors, strict=True):
@@ -183,7 +181,7 @@ class Links:
             saved_tensor_nbytes = sum(leaf.tensor.nbytes for leaf in leaves[peer]) - sum(map(len, payloads))
             self._count.sent_messages += 1
             self._count.sent_bytes += len(message)
-            raw_nbytes = len(message) + saved_tensor_nbytes + saved_nbytes + self.saved_in_next.pop(peer, 0)
+            raw_nbytes = len(message) + saved_tensor_nbytes + self._saved_nbytes.pop(peer, 0)
             self._count.raw_sent_bytes += raw_nbytes
             note_sent("gossip" if is_gossip else "requests", peer, len(message), raw_nbytes)
             tally = self.tallies[peer]

@@ -23,7 +23,6 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dance.codecs.packet import Packet
-from dance.distributed.devices.pcie import Downloads
 from dance.errors import FrameError, PeerError
 from dance.gan.attached.coding.forms import decode_to
 from dance.gan.attached.coding.headers import Encoding, count_elements
@@ -111,11 +110,6 @@ class Wire:
         return trees.join(structure, tensors), encodings, tensors
 
 
-def pack_packet(packet: Packet) -> Tensor:
-    """Returns the bytes of a packet on any device as a CPU tensor."""
-    return pack_bytes(Downloads([packet]).get_packet(packet).to_bytes())
-
-
 def pack_bytes(data: bytes) -> Tensor:
     """Returns the length of ``data``, a bit for each chunk, and the chunks that differ from the one before.
 
@@ -149,7 +143,7 @@ def unpack_bytes(packed: Tensor, max_nbytes: int) -> NDArray[np.uint8]:
 
 
 def unpack_packet(data: Tensor, numel: int, sender: int) -> Packet:
-    """Inverts `pack_packet`. Raises PeerError unless ``data`` holds ``numel`` finite weights."""
+    """Inverts `Links.pack`. Raises PeerError unless ``data`` holds ``numel`` finite weights."""
     try:
         expected_format = (None, (numel,), "float32")  # any codec, but this shape and dtype
         max_nbytes = _MAX_WEIGHT_NBYTES * (numel + _SPARE_NUMEL)

@@ -34,19 +34,15 @@ class BlendedNorms:
         layers = list_head_norms(discriminators) if may_blend else []
         self._stubs = {layer: ForwardStub(layer, partial(self._forward, layer)) for layer in layers}
         self._overrides = PatchSet()
-        self._is_installed = False
 
     def start_batch(self, step: int) -> None:
         """The first batch has yet to show whether the noise has sectors."""
-        if step > 0 and not self._sectors.is_used:
-            self.remove()
-        elif not self._is_installed:
-            self._is_installed = True
+        self.remove()
+        if step == 0 or self._sectors.is_used:
             for layer, stub in self._stubs.items():
                 self._overrides.set(layer, "forward", stub)
 
     def remove(self) -> None:
-        self._is_installed = False
         self._overrides.undo()
 
     def _forward(self, layer: nn.BatchNorm1d, input: Tensor) -> Tensor:  # the name of torch's argument

@@ -9,17 +9,17 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict, deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import compress
 from typing import Any, ClassVar, NamedTuple
 
 import torch
 from torch import Tensor
-from torch.optim import Optimizer
 
 from dance.base.interrupts import defer_interrupt
 from dance.codecs import Codec, Uncompressed
+from dance.codecs.packet import Packet
 from dance.distributed.devices.pcie import are_finite
 from dance.gan.attached.ac_gan.protocol import Tuning
 from dance.gan.attached.ac_gan.sharing.base import Sharing
@@ -29,7 +29,7 @@ from dance.gan.attached.base.model_set import State
 from dance.gan.attached.base.rules import DEFAULT_GOSSIP_EVERY
 from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.links.peer_links import Links
-from dance.gan.attached.links.wire import pack_packet, unpack_packet
+from dance.gan.attached.links.wire import unpack_packet
 from dance.gossip import GossipOptions
 from dance.gossip.node import GossipNode
 from dance.gossip.step_size import default_step_size
@@ -74,9 +74,7 @@ class SlicedGossip(Sharing):
         options = setup.options
         self._max_rounds = None if options.is_lock_step else options.max_lag + 2
         self._arrived: dict[int, deque[Tensor]] = defaultdict(deque)  # the unmixed slices of each neighbour
-        self._lone_backups: list[Tensor] = []  # of each slice, while there is no neighbour
-        self._slices = _divide(self._models.trained_parameters(), self._max_slices)
-        self._trained: set[Tensor] = set()
+        self._slices = _divide(self._parameters, self._max_slices)
         self._graphs = options.graphs
         self._sites: list[int] = []
         self._peers: tuple[int, ...] = ()
@@ -84,20 +82,12 @@ class SlicedGossip(Sharing):
         self._rounds: deque[_Round] = deque()
         self._num_sent = 0
         self._knows_copies = True
-        self._hooks = [
-            optimizer.register_step_pre_hook(self._note_trained) for optimizer in self._models.optimizers
-        ]
-
-    def close(self) -> None:
-        for hook in self._hooks:
-            hook.remove()
 
     def restart(self, sites: Sequence[int], *, are_equal: bool) -> None:
         """Forms a new graph of ``sites``. Unless their weights ``are_equal``, the first packets are whole."""
         self._sites = list(sites)
         self._rounds.clear()
         self._arrived.clear()
-        self._lone_backups = []
         self._num_sent = 0
         self._knows_copies = are_equal
         self._nodes = []
@@ -108,7 +98,6 @@ class SlicedGossip(Sharing):
         # Rank 0 may still become a site. Only on a ring does that give no other sites a new edge.
         others = tuple(site for site in sites if site != self._links.node)
         self.neighbours = self._peers if self._graphs.topology is None else others
-        self._back_up_if_alone()
 
     def _make_node(self, index: int, graph: Topology) -> GossipNode:
         step_size: float | str = "auto"  # which follows the codecs that the script's policy returns
@@ -123,8 +112,6 @@ class SlicedGossip(Sharing):
 
     def send(self, step: int, tuning: Tuning, due_step: int) -> None:
         """Sends the slices of ``step``, so that all are sent once in the interval of ``tuning``."""
-        if step % DEFAULT_GOSSIP_EVERY == 0:
-            self._back_up_if_alone()
         num_slices = len(self._nodes)
         every = tuning.gossip_every
         num_due = (step + 1) * num_slices // every - step * num_slices // every
@@ -136,41 +123,23 @@ class SlicedGossip(Sharing):
     def _send_slices(self, indices: list[int], due_step: int, *, is_awaited: bool) -> None:
         numel = sum(len(self._nodes[index].theta) for index in indices)
         codec = self._links.choose_codec(_KIND, numel, self._peers, is_awaited=is_awaited)
-        packets = [self._encode(index, codec) for index in indices]
-        saved_nbytes = sum(self._nodes[index].theta.nbytes for index in indices) - sum(map(len, packets))
-        self._links.send(dict.fromkeys(self._peers, packets), saved_nbytes=saved_nbytes, is_gossip=True)
+        packets = [self._links.pack(self._encode(index, codec), self._peers) for index in indices]
+        self._links.send(dict.fromkeys(self._peers, packets), is_gossip=True)
         self._rounds.append(_Round(indices, due_step))
         self._num_sent += len(indices)
 
-    def _encode(self, index: int, codec: Codec) -> Tensor:
+    def _encode(self, index: int, codec: Codec) -> Packet:
         node = self._nodes[index]
         is_whole = node.round == 0 and not self._knows_copies and not isinstance(codec, Uncompressed)
         node.codec = WHOLE_CODEC if is_whole else codec
-        is_frozen = node.round > 0 and not any(self._is_trained(rows) for rows in self._slices[index])
+        is_frozen = node.round > 0 and not any(self.is_trained(x.parameter) for x in self._slices[index])
         # A slice without a change packs into a few bytes.
         theta = node.reference if is_frozen else weights.flatten(self._view(index))
         if not are_finite([theta]):
-            self._return_to_public_copies()
+            self.repair()
             theta = weights.flatten(self._view(index))
         node.theta.copy_(theta)
-        return pack_packet(node.encode()[self._peers[0]])
-
-    def _back_up_if_alone(self) -> None:
-        if not self._nodes and are_finite(self._models.trained_parameters()):
-            self._lone_backups = [weights.flatten(self._view(index)) for index in range(len(self._slices))]
-
-    def repair(self) -> None:
-        """Returns to earlier weights if the present ones are not finite."""
-        if not are_finite(self._models.trained_parameters()):
-            self._return_to_public_copies()
-
-    def _return_to_public_copies(self) -> None:
-        weights.reset_after_nan(self._models, self._links.node)
-        # A new ring starts from zeros.
-        backups = [node.reference if node.reference.any() else node.theta for node in self._nodes]
-        for index, backup in enumerate(backups or self._lone_backups):
-            for view, values in self._pair_trained(index, backup):
-                view.copy_(values)
+        return node.encode()[self._peers[0]]
 
     def mix(self, step: float) -> None:
         """Waits for the neighbours' slices that are due by ``step``, and moves the weights towards them."""
@@ -195,30 +164,13 @@ class SlicedGossip(Sharing):
         node = self._nodes[index]
         change = node.theta.zero_()  # mixing only adds to theta, and the script has trained since it was read
         node.receive({peer: unpack_packet(part, len(change), peer) for peer, part in parts.items()})
-        for view, values in self._pair_trained(index, change):
-            view.add_(values)
+        pairs = weights.pair_with_parts(self._view(index), change)
+        for rows, (view, part) in zip(self._slices[index], pairs, strict=True):
+            if self.is_trained(rows.parameter):  # no codec's error may reach frozen weights
+                view.add_(part.view(view.shape).to(view.device))
 
     def _view(self, index: int) -> list[Tensor]:
         return [rows.view() for rows in self._slices[index]]
-
-    def _pair_trained(self, index: int, vector: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
-        """Pairs a slice's weights with their parts of ``vector``. No codec's error may reach frozen ones."""
-        pairs = weights.pair_with_parts(self._view(index), vector)
-        for rows, (view, part) in zip(self._slices[index], pairs, strict=True):
-            if self._is_trained(rows):
-                yield view, part.view(view.shape).to(view.device)
-
-    def _is_trained(self, rows: _Rows) -> bool:
-        return rows.parameter.requires_grad or rows.parameter in self._trained
-
-    def _note_trained(self, optimizer: Optimizer, *_: object) -> None:
-        """Is a pre hook of each step, since scripts often freeze their discriminator between its steps."""
-        for group in optimizer.param_groups:
-            for parameter in group["params"]:
-                if parameter.requires_grad or parameter.grad is not None:
-                    self._trained.add(parameter)
-                else:
-                    self._trained.discard(parameter)
 
     def state_dict(self) -> State | None:
         if self._max_rounds is not None:  # a round may be open
@@ -228,7 +180,7 @@ class SlicedGossip(Sharing):
             "nodes": [node.state_dict() for node in self._nodes],
             "num_sent": self._num_sent,
             "knows_copies": self._knows_copies,
-            "trained": [parameter in self._trained for parameter in self._models.trained_parameters()],
+            "trained": [parameter in self._stepped for parameter in self._parameters],
         }
 
     def load_state_dict(self, state: Mapping[str, Any] | None) -> None:
@@ -240,7 +192,7 @@ class SlicedGossip(Sharing):
             node.load_state_dict(node_state)
         self._num_sent = state["num_sent"]
         self._knows_copies = state["knows_copies"]
-        self._trained = set(compress(self._models.trained_parameters(), state["trained"]))
+        self._stepped = set(compress(self._parameters, state["trained"]))
 
     def _slice_anew(self, states: list[dict[str, Any]]) -> list[dict[str, Any]]:
         """Returns ``states`` for the present slices, since a run may gain or drop its pipeline."""
@@ -263,8 +215,7 @@ class GossipBeforeFeedback(SlicedGossip):
     _coarsest_codec = LIMITS[_KIND].safe
 
     def send(self, step: int, tuning: Tuning, due_step: int) -> None:
-        if step % DEFAULT_GOSSIP_EVERY == 0:
-            self._back_up_if_alone()
+        """Sends nothing between two steps."""
 
     def meets_in(self, step: int, tuning: Tuning) -> bool:
         return bool(self._nodes) and step % tuning.gossip_every == 0

@@ -21,29 +21,31 @@ from torch import Tensor
 from dance.batch_norm import AllSitesNorm
 from dance.codecs import Uncompressed
 from dance.codecs.coding import decode, encode
-from dance.codecs.packet import derive_seed
+from dance.codecs.packet import Packet, derive_seed
 from dance.distributed.devices.pcie import are_finite
 from dance.errors import PeerError
 from dance.gan.attached.ac_gan.protocol import Summary
+from dance.gan.attached.ac_gan.sharing.base import Sharing
 from dance.gan.attached.base import weights
 from dance.gan.attached.base.codecs import GOSSIP_CODEC
 from dance.gan.attached.base.model_set import ModelSet
 from dance.gan.attached.base.role import MAIN_RANK
 from dance.gan.attached.base.rules import Options
 from dance.gan.attached.links.peer_links import Links
-from dance.gan.attached.links.wire import pack_packet, unpack_packet
+from dance.gan.attached.links.wire import unpack_packet
 
 
 class Mean:
     """The part of one site. Its BatchNorm is plain, except between `start_batch` and `pause`."""
 
-    def __init__(self, models: ModelSet, options: Options, links: Links) -> None:
+    def __init__(self, models: ModelSet, options: Options, links: Links, sharing: Sharing) -> None:
         self.norm = AllSitesNorm([])
         if options.method.batch_norm == "all-sites":
             self.norm = models.make_all_sites_norm(has_replicas=options.has_replicas)
         self.norm.set_active(False)
         self._models = models
         self._links = links
+        self._sharing = sharing
         self._first_layout = self.norm.shared_state()
         self._shared: Tensor | None = None  # until a first round has averaged the whole weights exactly
         self._change: Tensor | None = None  # whose mean is on its way
@@ -87,9 +89,7 @@ class Mean:
             seed = derive_seed(0, step=step, sender=self._links.node, key="discriminator", phase="change")
             packet = encode(weights.compute_change(parameters, self._shared), codec, seed=seed)
         self._change = decode(packet)
-        data = pack_packet(packet)
-        self._links.saved_in_next[MAIN_RANK] += self._change.nbytes - len(data)
-        return Summary(data, self.norm.summarize())
+        return Summary(self._links.pack(packet, [MAIN_RANK]), self.norm.summarize())
 
     def receive(self, mean: Summary) -> None:
         """Keeps ``mean`` until the script has ended its batch."""
@@ -112,10 +112,8 @@ class Mean:
 
     def _assign(self, vector: Tensor) -> None:
         """No codec's error may reach frozen weights."""
-        moving = self._models.find_moving()
-        parameters = self._models.trained_parameters()
-        for parameter, part in weights.pair_with_parts(parameters, vector):
-            if parameter in moving:
+        for parameter, part in weights.pair_with_parts(self._models.trained_parameters(), vector):
+            if self._sharing.is_trained(parameter):
                 weights.assign([parameter], part)
 
     def state_dict(self) -> dict[str, Any]:
@@ -130,8 +128,8 @@ class Mean:
 
 def average(
     summaries: Mapping[int, Summary], site_weights: Mapping[int, float], numel: int, step: int
-) -> Summary:
-    """At the G-Node: returns the weighted mean, in the finest codec of ``summaries``, which are by site."""
+) -> tuple[Packet, Tensor]:
+    """At the G-Node: returns the mean weights, in the finest codec of ``summaries``, and statistics."""
     total_weight = sum(site_weights[site] for site in summaries)
     mean = torch.zeros(numel, dtype=torch.float32, device="cpu")
     statistics = torch.zeros(summaries[min(summaries)].statistics.numel(), dtype=torch.float64, device="cpu")
@@ -144,7 +142,7 @@ def average(
         codecs.append(packet.codec)
     codec = max(codecs, key=lambda codec: codec.packet_nbytes(numel))
     seed = derive_seed(0, step=step, sender=MAIN_RANK, key="discriminator", phase="mean")
-    return Summary(pack_packet(encode(mean, codec, seed=seed, nonfinite="zero")), statistics.float())
+    return encode(mean, codec, seed=seed, nonfinite="zero"), statistics.float()
 
 
 def _check_statistics(summary: Summary, numel: int, sender: int) -> None:

@@ -9,7 +9,6 @@ from typing import Any
 from torch import Tensor
 
 from dance.base.interrupts import defer_interrupt
-from dance.distributed.devices.pcie import are_finite
 from dance.errors import blame_sender
 from dance.gan.attached.ac_gan.protocol import Tuning
 from dance.gan.attached.ac_gan.sharing.base import Sharing
@@ -31,20 +30,17 @@ class Swap(Sharing):
 
     def __init__(self, setup: RankSetup, links: Links) -> None:
         super().__init__(setup, links)
-        self._parameters = self._models.trained_parameters()
         self._every = setup.options.method.every
         self._is_lock_step = setup.options.is_lock_step
         self._sites: list[int] = []
         self._num_swaps = 0
         self._partner: int | None = None  # whose weights are on their way
-        self._backup = weights.flatten(self._parameters)
 
     def restart(self, sites: Sequence[int], *, are_equal: bool) -> None:
         self._sites = list(sites)
         self.neighbours = tuple(site for site in sites if site != self._links.node)
         self._num_swaps = 0
         self._partner = None
-        self.repair()
 
     def send(self, step: int, tuning: Tuning, due_step: int) -> None:
         if (step + 1) % self._every != 0 or self._partner is not None:
@@ -54,8 +50,7 @@ class Swap(Sharing):
         self._num_swaps += 1
         if self._partner is None:
             return
-        moving = self._models.find_moving()
-        trained = {index: x.detach().flatten() for index, x in enumerate(self._parameters) if x in moving}
+        trained = {i: x.detach().flatten() for i, x in enumerate(self._parameters) if self.is_trained(x)}
         self._links.send({self._partner: trained}, dict.fromkeys(trained.values(), SWAP), is_gossip=True)
 
     def must_mix_before(self, step: int) -> bool:
@@ -74,18 +69,9 @@ class Swap(Sharing):
             for index, values in arrived.items():
                 weights.assign([self._parameters[index]], values)
 
-    def repair(self) -> None:
-        """Returns to the weights before the last swap if the present ones are not finite."""
-        if are_finite(self._parameters):
-            self._backup = weights.flatten(self._parameters)
-        else:
-            weights.reset_after_nan(self._models, self._links.node)
-            weights.assign(self._parameters, self._backup)
-
     def state_dict(self) -> Mapping[str, Any] | None:
         return {"sites": self._sites, "num_swaps": self._num_swaps} if self._is_lock_step else None
 
     def load_state_dict(self, state: Mapping[str, Any] | None) -> None:
-        self.repair()
         if state is not None and state.get("sites") == self._sites:
             self._num_swaps = state.get("num_swaps", 0)

@@ -8,8 +8,9 @@ Stand-ins are subclasses of Tensor, so torch passes every operation on them to `
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, NoReturn
 
 import torch
@@ -48,6 +49,8 @@ _METADATA_OPERATIONS = {
 _CONVERSIONS = {"to", "type_as", "cpu", "cuda", "float", "double", "half", "bfloat16"}
 _NORMS = {"norm", "linalg_vector_norm", "linalg_norm"}
 
+type _Call = partial[object]  # of torch, with a stand-in among its arguments
+
 
 @dataclass(frozen=True)
 class _RemoteTensor:
@@ -58,18 +61,10 @@ class _RemoteTensor:
     label: str  # names the tensor in error messages
 
 
-@dataclass(slots=True)
-class _Call:
-    """A call of torch that has a stand-in among its arguments."""
-
-    function: Callable[..., object]
-    args: Sequence[Any]
-    kwargs: Mapping[str, Any]
-
-    def run_locally(self) -> object:
-        """Runs the call on the placeholders, as if they were plain tensors."""
-        with torch._C.DisableTorchFunctionSubclass():
-            return self.function(*self.args, **self.kwargs)
+def _run_locally(call: _Call) -> object:
+    """Runs a call on the placeholders, as if they were plain tensors."""
+    with torch._C.DisableTorchFunctionSubclass():
+        return call()
 
 
 class _StandIn(Tensor):
@@ -84,7 +79,7 @@ class _StandIn(Tensor):
         cls, func: Any, _: object, args: Sequence[object] = (), kwargs: Mapping[str, object] | None = None
     ) -> Any:
         """Dispatches an operation on a stand-in. For a property, torch passes its descriptor's method."""
-        call = _Call(func, args, kwargs or {})
+        call = partial(func, *args, **(kwargs or {}))
         stand_in = _find_stand_in(call)
         name = getattr(func, "__name__", "")
         if name == "__get__":
@@ -163,7 +158,7 @@ def _make_placeholder(tensor: Tensor) -> Tensor:
 def _find_stand_in(call: _Call) -> _StandIn:
     if call.args and isinstance(call.args[0], _StandIn):  # as for each property that a step reads
         return call.args[0]
-    arguments = find_leaves([*call.args, *call.kwargs.values()])
+    arguments = find_leaves([*call.args, *call.keywords.values()])
     return next(argument for argument in arguments if isinstance(argument, _StandIn))
 
 
@@ -174,7 +169,7 @@ def _get_property(stand_in: _StandIn, name: str, call: _Call) -> object:
         return stand_in
     if name == "grad":
         return stand_in._gradient if remote.gradients.exists(remote.index) else None
-    value = call.run_locally()
+    value = _run_locally(call)
     if isinstance(value, Tensor):
         refuse(f"{remote.label} ({name})")
     return value
@@ -192,7 +187,7 @@ def _set_property(stand_in: _StandIn, name: str, call: _Call) -> None:
     if name == "grad" and value is None:
         remote.gradients.clear(remote.index)
     elif name in _METADATA_OPERATIONS:
-        call.run_locally()
+        _run_locally(call)
     else:
         refuse(f"{remote.label} ({name})")
 
@@ -200,7 +195,7 @@ def _set_property(stand_in: _StandIn, name: str, call: _Call) -> None:
 def _call_function(stand_in: _StandIn, name: str, call: _Call) -> object:
     """Runs the function or method ``name`` here or at the G-Node, or refuses it if it needs the values."""
     label = stand_in._remote.label
-    if call.function is torch.autograd.grad:
+    if call.func is torch.autograd.grad:
         refuse(f"the derivative by {label} (torch.autograd.grad)")
     if name == "detach":
         return stand_in
@@ -213,9 +208,9 @@ def _call_function(stand_in: _StandIn, name: str, call: _Call) -> object:
     # In `x.to(weight)` the stand-in only supplies a dtype and a device.
     is_template = name in ("to", "type_as") and call.args[0] is not stand_in
     if name in _METADATA_OPERATIONS or is_template:
-        return call.run_locally()
+        return _run_locally(call)
     # A conversion may change nothing. Gradients meet any, since rank 0 moves the generator to save it.
-    if name in _CONVERSIONS and (call.run_locally() is stand_in or isinstance(stand_in, _Gradient)):
+    if name in _CONVERSIONS and (_run_locally(call) is stand_in or isinstance(stand_in, _Gradient)):
         return stand_in
     refuse(f"{label} ({name})")
 
@@ -243,10 +238,10 @@ def _delegate_one(gradient: _Gradient, name: str, call: _Call) -> object:
     index = gradient._remote.index
     operands = list(call.args[1:])
     if name == "clamp_" and not operands:
-        operands = [call.kwargs.get("min"), call.kwargs.get("max")]
+        operands = [call.keywords.get("min"), call.keywords.get("max")]
     if not all(_is_scalar(operand) for operand in operands):
         return NotImplemented
-    has_dim = len(operands) >= 2 or call.kwargs.get("dim") is not None  # the operands of a norm: order, dim
+    has_dim = len(operands) >= 2 or call.keywords.get("dim") is not None  # the operands of a norm: order, dim
     if name in _NORMS and not has_dim:
         norm = gradients.compute_norm(index, _read_norm_order(call))
         return torch.tensor(norm, dtype=gradient.dtype, device=gradient.device)
@@ -273,7 +268,7 @@ def _is_scalar(operand: object) -> bool:
 
 def _read_norm_order(call: _Call) -> float:
     """Returns the order in a call of any of torch's norm functions; the default and "fro" are 2."""
-    for order in (*call.args[1:], call.kwargs.get("ord"), call.kwargs.get("p")):
+    for order in (*call.args[1:], call.keywords.get("ord"), call.keywords.get("p")):
         if order is not None and order != "fro":
             return float(order)
     return 2.0
