@@ -14,7 +14,7 @@ from typing import Any
 from dance.batch_norm import SampleNorms
 from dance.errors import PeerError, RunEndedError
 from dance.gan.attached.base.loaders import BatchCounts, BatchSource, ContinuedLoader, EpochReader, Marker
-from dance.gan.attached.base.role import Position, Role
+from dance.gan.attached.base.role import LOG, Position, Role
 from dance.gan.attached.diagnostics.habits import IdleEpochs
 from dance.gan.attached.diagnostics.stalls import CollectiveWatch
 from dance.gan.attached.saving.checkpoints import Checkpoints
@@ -112,6 +112,12 @@ class Loop:
             self._idle_epochs.check(self._progress.step)  # raises after many epochs without a step
         until_step = self._role.begin_epoch(remaining_batches, weight)
         if until_step is None:
+            if self.epoch == 0 and self._role.run_epoch > 0:
+                LOG.warning(
+                    f"dance.gan: this rank has joined a run in epoch {self._role.run_epoch}, so as many "
+                    "loops over gan.batches yield nothing. If the script skips finished epochs itself, they "
+                    "are skipped twice; loop over range(gan.epoch, epochs) instead"
+                )
             self._end_epoch()
         else:
             self.in_epoch = True

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import io
+import logging
 import os
 import signal
 from functools import partial
@@ -24,6 +26,8 @@ STEPS, EPOCHS = 6, 5
 def script(layout, uses_sectors, port, node, say, hear, ends_early=None, gpu_nodes=()):
     """Each site stops in the middle of every epoch until the test lets it go on."""
     os.environ["WORLD_SIZE"] = "4"
+    log = io.StringIO()
+    logging.getLogger("dance.gan").addHandler(logging.StreamHandler(log))
     if node in gpu_nodes:
         simulated_gpu.start(simulated_gpu.build())
         torch.set_default_device("cuda:1")
@@ -52,7 +56,7 @@ def script(layout, uses_sectors, port, node, say, hear, ends_early=None, gpu_nod
                 descend(g_adam, -d(fake).mean())
                 trained.append(epoch)
         weights = torch.cat([each.detach().flatten() for each in (d if node else g).parameters()])
-        result = {**gan.stats(), "trained": trained, "weights": weights.tolist()}
+        result = {**gan.stats(), "trained": trained, "weights": weights.tolist(), "log": log.getvalue()}
         gan.close()
         assert node not in gpu_nodes or simulated_gpu.faults() == []
     except PeerError as error:
@@ -102,6 +106,7 @@ def test_a_returning_site_that_skips_all_its_epochs_holds_nobody_up(tmp_path):
         go_on(running, 4)
         main, _, returned, _ = running.next(0, 1, 2, 3)
     assert returned["trained"] == []
+    assert "loop over range(gan.epoch, epochs)" in returned["log"]
     assert (main["steps"], main["nodes"]) == (STEPS * EPOCHS, (0, 1, 3))
 
 

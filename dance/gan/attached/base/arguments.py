@@ -55,9 +55,8 @@ def name_tensors_in_errors(generators: ModelSet, discriminators: ModelSet) -> It
     names: dict[Tensor, str] = {}
     for prefix, models in (("generator", generators), ("discriminator", discriminators)):
         for module in models.modules:
-            names |= {
-                x: name for name, x in (*module.named_parameters(prefix), *module.named_buffers(prefix))
-            }
+            named_tensors = [*module.named_parameters(prefix), *module.named_buffers(prefix)]
+            names |= {tensor: name for name, tensor in named_tensors}
     tensors = (generators + discriminators).tensors()
     labels = {f"tensor #{index}": names[tensor] for index, tensor in enumerate(tensors) if tensor in names}
     try:

@@ -114,12 +114,14 @@ class Modes:
 
     def drop_current_attributes(self, modes: CallModes) -> CallModes:
         """Returns ``modes`` without the attributes that the generator at the G-Node has already."""
-        attributes = []
-        for index, name, value in self.drop_written_attributes(modes).attributes:
-            current_value = vars(self._modules[index]).get(name)
-            if _is_plain_change(current_value, value):
-                attributes.append((index, name, value))
-        return replace(modes, attributes=attributes)
+        attributes = filter(self._is_change, self.drop_written_attributes(modes).attributes)
+        return replace(modes, attributes=list(attributes))
+
+    def _is_change(self, attribute: tuple[int, str, object]) -> bool:
+        """Returns whether a value differs from the present one. A site may replace only plain values."""
+        index, name, value = attribute
+        present = vars(self._modules[index]).get(name)
+        return value is not present and _is_plain(present) and _is_plain(value) and value != present
 
     def freeze(self, modes: CallModes) -> None:
         """Freezes the parameters that a site has frozen, and no others."""
@@ -136,11 +138,10 @@ class Modes:
             overrides += [
                 each for each in self.drop_written_attributes(modes).attributes if _is_setting(each[1])
             ]
-            for index, name, value in overrides:
+            for index, name, value in filter(self._is_change, overrides):
                 attributes = vars(self._modules[index])
-                if value is not attributes.get(name) and _is_plain_change(attributes.get(name), value):
-                    stack.callback(attributes.__setitem__, name, attributes.get(name))
-                    attributes[name] = value
+                stack.callback(attributes.__setitem__, name, attributes.get(name))
+                attributes[name] = value
             with self.note_written_switches():
                 yield
 
@@ -243,11 +244,6 @@ def _is_hyperparameter(value: object) -> bool:
     if isinstance(value, tuple):
         return all(map(_is_hyperparameter, value))
     return isinstance(value, (*PLAIN_TYPES, Tensor))
-
-
-def _is_plain_change(old_value: object, new_value: object) -> bool:
-    """Returns whether both values are plain, and differ. A site may not replace anything else."""
-    return _is_plain(old_value) and _is_plain(new_value) and new_value != old_value
 
 
 def _is_plain(value: object) -> bool:

@@ -61,8 +61,7 @@ class HostedGenerator(RemoteGenerator):
 
     @contextmanager
     def lend(self) -> Iterator[None]:
-        """Gives the G-Node the plain generator within a block, outside the script's autocast or inference
-        mode.
+        """Gives the G-Node the plain generator within a block, without autocast and inference mode.
 
         Afterwards it restores the stubs, and the ``requires_grad`` flags, which requests may change.
         """
