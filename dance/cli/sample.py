@@ -199,7 +199,7 @@ def _draw_pairs(config: SampleConfig, run: Path, info: RunInfo, out: Path, devic
     from dance.gan.fitting.pair_files import write_pairs
     from dance.gan.sampling import check_fits_memory
     from dance.gan.styled.pairs import Pairs
-    from dance.gan.styled.runs import load_fitted, wrap_generator
+    from dance.gan.styled.runs import load_network, wrap_generator
 
     pairs = Pairs.load(run, info)
     if not config.allow_copies:
@@ -227,7 +227,7 @@ def _draw_pairs(config: SampleConfig, run: Path, info: RunInfo, out: Path, devic
             f"no site with masks has the classes {', '.join(missing_names)}, so the pairs lack "
             "them; --all-classes draws them"
         )
-    if (step := load_fitted(run, info).round) != pairs.step:
+    if (step := load_network(run, info)[1]) != pairs.step:
         notes.append(f"the run is at step {step}; for its pairs, finish `dance fit --masks`")
     site_names = list(dict.fromkeys(case.site for case in cases))
     return _Drawn(generator.cpu(), site_names, all_classes, notes)

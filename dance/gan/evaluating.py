@@ -18,7 +18,6 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 
-from dance.base.files import write_atomic
 from dance.base.progress import track_progress
 from dance.data import Fit, ImageData, load
 from dance.data.common.download import cache_dir
@@ -31,18 +30,19 @@ from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.data_paths import make_placeholder
 from dance.gan.builtin.data.node_data import FOLDERS, is_private
 from dance.gan.builtin.output import checkpoint
-from dance.gan.builtin.output.trained import load_trained
 from dance.gan.common.devices import choose_device
 from dance.gan.common.pictures import are_points, rows_png
 from dance.gan.common.pretrained import DINOV2, WEIGHTS
 from dance.gan.common.settings import format_flag
+from dance.gan.common.stored import read_stored, write_stored
 from dance.gan.common.torch_defaults import plain_torch
 from dance.gan.common.trained import PROGRAM, TrainedGenerator
+from dance.gan.loading import load_generator
 from dance.gan.scores.copies import MIN_RELIABLE_IMAGES, drop_repeats, find_feature_copies
 from dance.gan.scores.distances import MIN_IMAGES
 from dance.gan.scores.features import BATCH_SIZE, Dinov2, check_judge, choose_side, round_to_8_bits
 from dance.gan.scores.scorer import MAX_THUMBNAILS, Evaluation, Features, Scorer, Summary, choose_rows
-from dance.gan.styled.runs import load_fitted, read_info
+from dance.gan.styled.runs import read_info
 from dance.gan.styled.site_images import find_folders, load_site_images
 
 Source = str | Path | TrainedGenerator | Tensor
@@ -141,21 +141,19 @@ def evaluate(
         raise ValueError(f"--image-fit: expected crop or pad, got {image_fit!r}")
 
     fit = Fit(size=image_size, value_range=image_range, pad=image_fit == "pad")
-    candidates: dict[str, TrainedGenerator | Tensor] = {}
-    configs = []
-    fitted_runs = {}
-    for name, source in _name_sources(sources).items():
-        if isinstance(source, (str, Path)) and (info := read_info(Path(source).expanduser())):
-            fitted_runs[name] = (Path(source).expanduser(), info)
-            candidates[name] = load_fitted(*fitted_runs[name], site)
-            continue
-        candidates[name], run_config = _open_source(source, fit)
-        if run_config is not None:
-            configs.append(run_config)
-    first_source = _check_shapes(candidates)
-
+    sources = _name_sources(sources)
+    paths = {name: Path(x).expanduser() for name, x in sources.items() if isinstance(x, (str, Path))}
+    fitted_runs = {name: (path, info) for name, path in paths.items() if (info := read_info(path))}
     if site is not None and not fitted_runs:
         raise ValueError("--site: no source is a run of `dance fit`; drop it")
+    candidates = {
+        name: _open_source(source, fit, site if name in fitted_runs else None)
+        for name, source in sources.items()
+    }
+    first_source = _check_shapes(candidates)
+
+    round_folders = filter(None, map(checkpoint.latest, paths.values()))
+    configs = [checkpoint.config_of(folder, checkpoint.load(folder)) for folder in round_folders]
     site_images = None
     config = configs[0] if configs else RunConfig()
     train_images: Tensor | None
@@ -312,18 +310,14 @@ class _CachedFeatures(Features):
         self._network_key = f"{weights} {weights.stat().st_mtime_ns} {dinov2.side} normalized"
 
     def extract(self, images: Tensor) -> Tensor:
-        from safetensors import SafetensorError
-        from safetensors.torch import load_file, save
-
         digest = hashlib.sha256(f"{self._network_key} {images.shape}".encode())
         digest.update(images.contiguous().numpy().data)
         file = cache_dir() / "features" / f"{digest.hexdigest()[:32]}.safetensors"
-        with suppress(OSError, SafetensorError, KeyError):
-            return load_file(file)["features"]
+        with suppress(DanceError):  # The file is missing or damaged.
+            return read_stored(file, "").tensors["features"]
         features = torch.cat([self._dinov2.extract(batch) for batch in _track_batches(images)])
-        with suppress(OSError, DanceError):  # They are then computed again next time.
-            file.parent.mkdir(parents=True, exist_ok=True)
-            write_atomic(file, save({"features": features}))
+        with suppress(DanceError):  # They are then computed again next time.
+            write_stored(file, {"features": features}, {})
         return features
 
 
@@ -357,26 +351,24 @@ def _with_option(error: UnclearRangeError, option: str) -> UnclearRangeError:
     return UnclearRangeError(message.replace("Fit(value_range=(low, high))", f"{option}=(low, high)"))
 
 
-def _open_source(source: Source, fit: Fit) -> tuple[TrainedGenerator | Tensor, RunConfig | None]:
-    """Returns a generator or images, and the settings of a run."""
+def _open_source(source: Source, fit: Fit, site: str | None) -> TrainedGenerator | Tensor:
+    """A run is scored as it is: with each site's own classes, and also if it is known to copy."""
     if isinstance(source, (TrainedGenerator, Tensor)):
-        return source, None
+        return source
     path = Path(source).expanduser()
     if not path.exists():
         raise DanceError(f"{path} does not exist; give a run's folder, or generated images")
-    round_folder = checkpoint.latest(path, 0) if path.is_dir() else None
-    if round_folder is not None:
-        generator = load_trained(path)
-        return generator, checkpoint.config_of(round_folder, checkpoint.load(round_folder, 0))
-    if (path / PROGRAM).is_file() or (path.is_file() and path.suffix in (".pt2", ".safetensors")):
+    has_generator = read_info(path) or checkpoint.latest(path)
+    is_exported = (path / PROGRAM).is_file() or (path.is_file() and path.suffix in (".pt2", ".safetensors"))
+    if is_exported and not has_generator:
         raise DanceError(
             f"{path}: dance does not load an exported generator, because such a file could run any code; "
             "give the folder of its run, with the checkpoints, or images from `dance sample --out FILE.npz`"
         )
-    if (path / "config.json").exists() or (path / "checkpoints").exists():
-        return load_trained(path), None  # which says why the run has no generator
+    if has_generator or (path / "config.json").exists() or (path / "checkpoints").exists():
+        return load_generator(path, site=site, all_classes=False, allow_copies=True)
     try:
-        return load(path, fit).images, None
+        return load(path, fit).images
     except UnclearRangeError as error:
         raise _with_option(error, "image_range") from None
 

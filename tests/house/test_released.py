@@ -173,7 +173,7 @@ def test_an_offline_expert_goes_on_from_its_flat_vectors(
     old = checkpoint.load(file.parent, 1)
     meta = {**old.meta, "algorithm": {"plan": container.read("node-1.plan").digest}}
     tensors = {name: x for name, x in old.tensors.items() if not name.startswith("plan.")}  # by features
-    checkpoint.save(Path("node-1.run", "checkpoints"), 0, tensors, meta, round=old.round)
+    run_states.write_earlier(Path("node-1.run", "checkpoints"), 0, tensors, meta, old.round)
     assert generators.dance("by-hand", "train", "--data", "photos/node-1", "--plan", "node-1.plan") == 0
     resumed = run_states.read_present(Path("node-1.run"))[1]
     for name in ("w", "theta", "ema.average", "g_solver.v", "d_solver.m"):

@@ -5,12 +5,15 @@ A rank's state has the names of the earlier format, in which weights and moments
 
 from __future__ import annotations
 
+import hashlib
+import json
 import re
 from pathlib import Path
 from typing import Any
 
 import torch
 from released import contents
+from safetensors.torch import save
 from torch import Tensor
 
 State = dict[str, Tensor]
@@ -24,6 +27,19 @@ def read_earlier(run: Path) -> dict[int, State]:
         tensors = contents.read(path)
         states[int(path.stem[-3:])] = {name: tensors[name] for name in filter(_TRAINING.fullmatch, tensors)}
     return states
+
+
+def write_earlier(checkpoints: Path, node: int, tensors: State, meta: dict[str, Any], round_: int) -> Path:
+    """Writes a node's two files as version 0.13 did, and returns the folder of their round."""
+    folder = checkpoints / f"round-{round_:08d}"
+    folder.mkdir(parents=True, exist_ok=True)
+    data = save({name: tensor.clone().contiguous() for name, tensor in tensors.items()})
+    manifest = {"format": 1, "node": node, "round": round_, "meta": meta, "num_bytes": len(data)}
+    manifest["sha256"] = hashlib.sha256(data).hexdigest()
+    manifest["check"] = hashlib.sha256(json.dumps(manifest, sort_keys=True).encode()).hexdigest()
+    (folder / f"node-{node:03d}.safetensors").write_bytes(data)
+    (folder / f"node-{node:03d}.json").write_text(json.dumps(manifest, sort_keys=True, indent=1))
+    return folder
 
 
 def read_present(checkpoints: Path) -> dict[int, State]:

@@ -63,6 +63,6 @@ def find_losses(folder: Path, again: Path) -> list[str]:
     assert dance("train", "--resume", again, "--rounds", rounds) == 0
     stored = {path.stem: contents.read(path) for path in newest.glob("node-*.safetensors")}
     loaded = {f"node-{rank:03}": state for rank, state in run_states.read_present(again).items()}
-    loaded["node-000"] = contents.read(again / "checkpoints" / newest.name / "node-000.safetensors")
+    loaded["node-000"] = contents.read(again / "checkpoints" / newest.name / "finished.safetensors")
     loaded["plans"] = [contents.read(path)["objects"]["plan"] for path in again.rglob("rank-*.safetensors")]
     return contents.find_losses(contents.list_leaves(stored), contents.list_leaves(loaded))

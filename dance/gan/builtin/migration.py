@@ -42,6 +42,7 @@ from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.output.usage import Usage
 from dance.gan.builtin.process import say
 from dance.gan.builtin.step import GNode, build_players
+from dance.gan.common.stored import Stored
 
 RESIDUAL = "residual"  # among the objects of a converted checkpoint
 
@@ -55,14 +56,14 @@ def migrate_run(
     """
     for rank in ranks:
         node = checkpoint.find_earlier_node(config, rank)
-        if node in checkpoint.nodes_of(folder):
+        if checkpoint.rounds(folder, node):
             migrate = migrate_expert if config.algorithm == "experts" else _migrate_rank
             migrate(folder, checkpoint.load(folder, node), config, rank, target, image_shape)
 
 
 def migrate_expert(
     folder: Path,
-    saved: checkpoint.Checkpoint,
+    saved: Stored,
     config: RunConfig,
     node: int,
     target: Path,
@@ -77,7 +78,7 @@ def migrate_expert(
 
 def _migrate_rank(
     folder: Path,
-    saved: checkpoint.Checkpoint,
+    saved: Stored,
     config: RunConfig,
     rank: int,
     target: Path,
@@ -121,7 +122,7 @@ def restore_residual(gan: AttachedGan, folder: Path) -> None:
     gan.load_state_dict(state)
 
 
-def _convert_usage(saved: checkpoint.Checkpoint) -> Usage:
+def _convert_usage(saved: Stored) -> Usage:
     usage = Usage()
     usage.seconds = saved.meta["seconds"]
     traffic = Traffic()
@@ -145,7 +146,7 @@ def _load_players(
     for node, generator in enumerate(g_node.generators):
         own = tensors
         if node > 0 and "theta" not in tensors:  # Each generator of the hub had a node of its own.
-            if node in checkpoint.nodes_of(folder):
+            if checkpoint.rounds(folder, node):
                 own = checkpoint.load(folder, node).tensors
             else:
                 say(f"{folder} has no file of node {node}; its generator continues as a copy of the first")

@@ -4,7 +4,7 @@ pretrained                the files of pretrained networks; ResNet-18 for traini
 muon, filters             Muon's arithmetic; a blur against chequerboards
 trees                     nested values, such as batches and the arguments of a generator
 pictures, page            grids of images, and charts; the template of reports
-trained                   a trained generator, and its export
+trained, stored           a trained generator, and its export; the file in which runs store a network
 devices, torch_defaults   the flag --device; torch's global settings and seeds for a block of code
 settings                  flags, their refusals, and the names of a run's subfolders
 ranks                     the launch of the processes of one machine, and their work

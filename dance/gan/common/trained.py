@@ -21,6 +21,7 @@ from torch import Tensor, nn
 
 from dance.base.files import write_file
 from dance.codecs.packet import derive_seed
+from dance.gan.common.stored import write_stored
 from dance.gan.common.torch_defaults import rng, seeded
 
 PROGRAM = "generator.pt2"
@@ -181,13 +182,9 @@ def export(generator: TrainedGenerator, folder: Path, name: str = PROGRAM) -> No
 
 
 def export_parameters(generator: TrainedGenerator, path: Path) -> None:
-    from safetensors.torch import save
-
     # Without the wrapper around `net`, the keys are those of the user's own network.
     net = getattr(generator.module, "net", generator.module)
-    tensors = {key: tensor.detach().clone().contiguous() for key, tensor in net.state_dict().items()}
-    metadata = {key: json.dumps(value) for key, value in generator.about().items()}
-    write_file(path, save(tensors, metadata=metadata))
+    write_stored(path, net.state_dict(), generator.about())
 
 
 def _export_generator(generator: TrainedGenerator, path: Path) -> None:

@@ -4,7 +4,7 @@ Those of digits, MNIST, Fashion-MNIST and CIFAR-10 come with the package, in net
 another CPU rounds differently and moves every FID by up to a tenth. `benchmarks.generators.networks` trains
 them. Networks of other data are trained here, once, and cached.
 
-filelock and safetensors are optional, and are imported where they are needed.
+filelock is optional, and is imported where it is needed.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ import math
 import re
 import warnings
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -23,11 +23,12 @@ import torch
 import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor, nn
 
-from dance.base.files import write_atomic
 from dance.base.threads import use_torch_threads
 from dance.data import ImageData
 from dance.data.common.download import cache_dir
+from dance.data.common.reading import reading
 from dance.errors import DanceError
+from dance.gan.common.stored import read_stored, write_stored
 from dance.gan.common.torch_defaults import plain_torch, seeded
 from dance.gan.scores.distances import measure_fid, measure_inception_score
 from dance.gan.scores.scorer import Features
@@ -50,13 +51,6 @@ _DRAWN_SHARE = 0.02  # a mode counts as covered above this share of the samples
 _MODE_RADIUS = 4.0  # the largest distance of a point from its mode, in deviations
 _MIN_IMAGES_FOR_FID = 500  # with fewer images the covariance of 64 features is mostly noise
 _MIN_PHOTOGRAPHS = 5000  # with fewer, a classifier learns little more than colours
-
-
-@dataclass(frozen=True)
-class _TrainingResult:
-    """The outcome of training a network, which is saved with its weights."""
-
-    accuracy: float | None  # None for data without labels
 
 
 class FeatureNetwork(nn.Module):
@@ -207,9 +201,7 @@ def is_colour(data: ImageData) -> bool:
 def photograph_network() -> ColourNetwork:
     """Returns the network that learned from the photographs of CIFAR-10. It is always the same one."""
     network = ColourNetwork((3, 32, 32), 10)
-    path = SHIPPED / f"{_PHOTOGRAPH_NETWORK_KEY}.safetensors"
-    if _load(path, network) is None:
-        raise DanceError(f"{path} is missing or damaged; install dance again")
+    _load(SHIPPED / f"{_PHOTOGRAPH_NETWORK_KEY}.safetensors", network)
     return network
 
 
@@ -228,24 +220,21 @@ def _load_or_train(
 
     name = f"{_cache_key(data)}.safetensors"
     path = folder / name
-    for candidate in (SHIPPED / name, path):
-        result = _load(candidate, network)
-        if result is not None:
-            return result.accuracy
-    try:
-        path.parent.mkdir(parents=True, exist_ok=True)
-        with FileLock(path.with_suffix(".lock")).acquire(timeout=_LOCK_TIMEOUT_S):
-            result = _load(path, network)  # another process may have trained it meanwhile
-            if result is None:
-                result = _train(network, data, on_training)
-                _save(path, network, result.accuracy)
-    except (OSError, DanceError, Timeout) as error:
-        warnings.warn(
-            f"the classifier cannot be cached ({error}); set DANCE_CACHE to a writable folder", stacklevel=4
-        )
-    if result is None:  # the cache failed before training
-        result = _train(network, data, on_training)
-    return result.accuracy
+    if (SHIPPED / name).exists():
+        return _load(SHIPPED / name, network)
+    with ExitStack() as stack:
+        with suppress(OSError, Timeout):  # Without the lock, processes at worst train the same network.
+            folder.mkdir(parents=True, exist_ok=True)
+            stack.enter_context(FileLock(path.with_suffix(".lock")).acquire(timeout=_LOCK_TIMEOUT_S))
+        with suppress(DanceError):  # The file is missing or damaged.
+            return _load(path, network)
+        accuracy = _train(network, data, on_training or (lambda _: None))
+        try:
+            write_stored(path, network.state_dict(), {"accuracy": accuracy})
+        except DanceError as error:
+            text = f"the classifier cannot be cached ({error}); set DANCE_CACHE to a writable folder"
+            warnings.warn(text, stacklevel=4)
+    return accuracy
 
 
 def _cache_key(data: ImageData) -> str:
@@ -260,51 +249,19 @@ def _cache_key(data: ImageData) -> str:
     return f"{name[:_MAX_NAME_LENGTH]}-{digest.hexdigest()[:24]}"
 
 
-def _load(path: Path, network: FeatureNetwork) -> _TrainingResult | None:
-    """Loads weights into `network`, and freezes it. Returns None if the file is missing or damaged."""
-    from safetensors import SafetensorError, safe_open
-
-    try:
-        with safe_open(path, "pt") as file:
-            metadata = file.metadata()
-            names = file.keys()
-            tensors = {name: file.get_tensor(name) for name in names}
-        if metadata["sha256"] != _digest(tensors):
-            return None
-        network.load_state_dict(tensors)
+def _load(path: Path, network: FeatureNetwork) -> float | None:
+    """Loads and freezes ``network``, and returns its accuracy. Raises DanceError for a bad file."""
+    remedy = "install dance again"
+    stored = read_stored(path, remedy)
+    with reading(path, remedy):
+        network.load_state_dict(stored.tensors)
         network.eval().requires_grad_(False)
-        accuracy = None if metadata["accuracy"] == "" else float(metadata["accuracy"])
-        return _TrainingResult(accuracy)
-    except (OSError, SafetensorError, ValueError, KeyError, TypeError, RuntimeError):
-        return None
+        accuracy = stored.meta["accuracy"]
+    return accuracy if isinstance(accuracy, float) else None
 
 
-def _save(path: Path, network: FeatureNetwork, accuracy: float | None) -> None:
-    """Writes the weights as safetensors, with the accuracy and a checksum as metadata."""
-    from safetensors.torch import save
-
-    tensors = {name: tensor.contiguous() for name, tensor in network.state_dict().items()}
-    metadata = {"accuracy": "" if accuracy is None else repr(accuracy), "sha256": _digest(tensors)}
-    write_atomic(path, save(tensors, metadata=metadata))
-
-
-def _digest(tensors: dict[str, Tensor]) -> str:
-    digest = hashlib.sha256()
-    for name in sorted(tensors):
-        digest.update(name.encode())
-        digest.update(tensors[name].contiguous().numpy().tobytes())
-    return digest.hexdigest()
-
-
-def _train(
-    network: FeatureNetwork, data: ImageData, on_training: Callable[[str], None] | None
-) -> _TrainingResult:
-    """Initializes the network from a seed and trains it; reproducible on the same torch and CPU."""
-
-    def report(line: str) -> None:
-        if on_training is not None:
-            on_training(line)
-
+def _train(network: FeatureNetwork, data: ImageData, report: Callable[[str], None]) -> float | None:
+    """Trains the network from a seed, and returns its accuracy; reproducible on the same torch and CPU."""
     with reproducible():
         rng = torch.Generator().manual_seed(_SEED)
         images = data.images
@@ -327,12 +284,12 @@ def _train(
         if labels is None or test_labels is None:
             report(f"training a feature network for {data.name} (once; it is cached)")
             _fit_autoencoder(network, images, rng)
-            return _TrainingResult(accuracy=None)
+            return None
         report(f"training the classifier of {data.name} that scores the images (once; it is cached)")
         _fit_classifier(network, images, labels, rng)
         accuracy = measure_accuracy(network, test_images, test_labels)
         report(f"the classifier is right on {accuracy:.2%} of {len(test_images)} images it has not seen")
-        return _TrainingResult(accuracy)
+        return accuracy
 
 
 def hold_out_fifth(indices: Tensor) -> tuple[Tensor, Tensor]:

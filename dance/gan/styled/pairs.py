@@ -6,7 +6,6 @@ segmenter has learned from these pairs, and annotates any further samples.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
@@ -16,9 +15,9 @@ from typing import NamedTuple
 import torch
 from torch import Tensor, nn
 
-from dance.base.files import write_file
 from dance.data.common.reading import reading
 from dance.errors import DanceError
+from dance.gan.common.stored import read_stored, write_stored
 from dance.gan.common.trained import BLOCK
 from dance.gan.styled.generator import Generator
 from dance.gan.styled.legend import Legend
@@ -63,31 +62,24 @@ class Pairs:
         return self
 
     def save(self, folder: Path) -> None:
-        from safetensors.torch import save
-
         networks = nn.ModuleDict({"generator": self.net, "segmenter": self.segmenter})
         tensors = networks.state_dict() | {f"masks.{number}": masks for number, masks in self.masks.items()}
         about = {"step": self.step, "classes": self.segmenter.num_classes, "symmetry": asdict(self.symmetry)}
         about["legend"] = asdict(self.legend)
-        plain_tensors = {name: tensor.cpu().contiguous() for name, tensor in tensors.items()}
-        write_file(folder / PAIRS, save(plain_tensors, metadata={"about": json.dumps(about)}))
+        write_stored(folder / PAIRS, tensors, {"about": about})
 
     @staticmethod
     def load(folder: Path, info: RunInfo) -> Pairs:
-        from safetensors import safe_open
-
-        with (
-            reading(folder / PAIRS, "repeat `dance fit --masks`, or draw with --no-masks"),
-            safe_open(folder / PAIRS, "pt") as file,
-            torch.random.fork_rng(devices=[]),
-        ):
-            about = json.loads(file.metadata()["about"])
+        remedy = "repeat `dance fit --masks`, or draw with --no-masks"
+        stored = read_stored(folder / PAIRS, remedy)
+        with reading(folder / PAIRS, remedy), torch.random.fork_rng(devices=[]):
+            about = stored.meta["about"]
             net = info.build_generator()
             segmenter = Student(info.channels, about["classes"], segments=True)
             networks = nn.ModuleDict({"generator": net, "segmenter": segmenter}).requires_grad_(False)
-            networks.load_state_dict({name: file.get_tensor(name) for name in networks.state_dict()})
+            networks.load_state_dict({name: stored.tensors[name] for name in networks.state_dict()})
             names = {number: f"masks.{number}" for number in range(len(info.sites))}
-            masks = {number: file.get_tensor(name) for number, name in names.items() if name in file.keys()}  # noqa: SIM118
+            masks = {number: stored.tensors[name] for number, name in names.items() if name in stored.tensors}
             symmetry, legend = Symmetry(**about["symmetry"]), Legend(**about.get("legend", {}))
             return Pairs(info, about["step"], net, masks, segmenter, symmetry, legend)
 

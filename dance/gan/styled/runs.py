@@ -19,6 +19,7 @@ from dance.base.read_text import read_text
 from dance.data.common.reading import reading
 from dance.data.sites.layout import Layout
 from dance.errors import DanceError
+from dance.gan.common.stored import read_stored
 from dance.gan.common.trained import ClassLearner, TrainedGenerator
 from dance.gan.styled.generator import Generator
 from dance.gan.styled.migration import convert_description
@@ -220,22 +221,14 @@ def draw_for_site(
     return generator.blocks(count, seed=seed * len(info.sites) + number, classes=classes)
 
 
-def load_fitted(folder: Path, info: RunInfo, site: str | None = None) -> TrainedGenerator:
-    net, step = load_network(folder, info)
-    return wrap_generator(net, info, step, site).eval()
-
-
 def load_network(folder: Path, info: RunInfo) -> tuple[Generator, int]:
     """Returns the moving average, and its step."""
-    from safetensors import safe_open
-
     if not (folder / WEIGHTS).exists():
         raise DanceError(f"{folder} holds no generator yet; wait for the first steps of `dance fit`")
     with torch.random.fork_rng(devices=[]):
         net = info.build_generator().requires_grad_(False)
-    with (
-        reading(folder / WEIGHTS, "remove it, and repeat `dance fit`"),
-        safe_open(folder / WEIGHTS, "pt") as file,
-    ):
-        net.load_state_dict({name: file.get_tensor(name) for name in net.state_dict()})
-        return net, int(file.metadata()["round"])
+    remedy = "remove it, and repeat `dance fit`"
+    stored = read_stored(folder / WEIGHTS, remedy)
+    with reading(folder / WEIGHTS, remedy):
+        net.load_state_dict({name: stored.tensors[name] for name in net.state_dict()})
+        return net, stored.round

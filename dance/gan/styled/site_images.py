@@ -15,7 +15,7 @@ from dance.data.common.reading import thin_out
 from dance.data.sites.folder_index import IndexedImage
 from dance.data.sites.held_out import hold_out
 from dance.data.surveys import Survey
-from dance.gan.styled.runs import RunInfo, load_fitted
+from dance.gan.styled.runs import RunInfo, load_network, wrap_generator
 from dance.gan.styled.site_records import keep_training_side
 
 _MAX_TRAIN_IMAGES = 2500
@@ -29,8 +29,9 @@ class SiteImages:
 
     def draw_samples(self, run: Path, info: RunInfo, count: int, seed: int) -> Tensor:
         """Returns at least ``count`` samples, in which the sites have the same shares."""
+        net, step = load_network(run, info)
         parts = [
-            load_fitted(run, info, site).sample(math.ceil(share * count), seed=seed + number)
+            wrap_generator(net, info, step, site).eval().sample(math.ceil(share * count), seed=seed + number)
             for number, (site, share) in enumerate(self.shares.items())
         ]
         return torch.cat(parts)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import multiprocessing
 import os
 import signal
@@ -14,6 +15,8 @@ from pathlib import Path
 import pytest
 import torch
 from processes import HANGS_S
+from released.run_states import write_earlier
+from safetensors import safe_open
 
 from dance.base import files
 from dance.base.store import CheckpointStore
@@ -35,51 +38,68 @@ def state(seed: int = 0) -> dict[str, torch.Tensor]:
     }
 
 
-def save(folder: Path, round_: int, *, nodes: int = 2, keep: int = 3, only: int | None = None) -> Path:
-    for node in range(nodes) if only is None else [only]:
-        meta = {"seed": 2**63, "losses": [0.1, None], "node": node}
-        path = checkpoint.save(folder, node, state(node), meta, round=round_, keep=keep)
-    return path
+META = {"seed": 2**63, "losses": [0.1, None], "skew": math.inf, "name": "7"}
+# By format: the node, and its files.
+FILES = {"today": (0, ["finished.safetensors"]), "0.13": (1, ["node-001.safetensors", "node-001.json"])}
+EACH_FILE = [(form, name) for form, (_, names) in FILES.items() for name in names]
 
 
-def test_bits_survive(tmp_path: Path) -> None:
-    save(tmp_path / "checkpoints", 40)
-    found = checkpoint.latest(tmp_path)
-    assert found is not None
-    assert found.name == "round-00000040"
-    assert checkpoint.latest(tmp_path / "checkpoints") == found
-    assert checkpoint.latest(found) == found
+def save(folder: Path, round_: int, form: str = "today", keep: int = 3) -> Path:
+    if form == "0.13":
+        return [write_earlier(folder, node, state(node), META, round_) for node in range(2)][-1]
+    checkpoint.save(folder, state(), META, round=round_, keep=keep)
+    return folder / f"round-{round_:08d}"
+
+
+@pytest.mark.parametrize("form", FILES)
+def test_bits_survive(tmp_path: Path, form: str) -> None:
+    node, _ = FILES[form]
+    found = save(tmp_path / "checkpoints", 40, form)
+    for place in (tmp_path, tmp_path / "checkpoints", found):
+        assert checkpoint.latest(place, node) == found
     assert checkpoint.round_of(found) == 40
-    for node in range(2):
-        loaded = checkpoint.load(found, node)
-        assert loaded.round == 40
-        assert loaded.meta.items() >= {"seed": 2**63, "losses": [0.1, None], "node": node}.items()
-        for name, tensor in state(node).items():
-            same = loaded.tensors[name]
-            assert same.dtype == tensor.dtype
-            assert same.shape == tensor.shape
-            assert same.contiguous().numpy().tobytes() == tensor.contiguous().numpy().tobytes()
+    loaded = checkpoint.load(found, node)
+    assert loaded.round == 40
+    assert loaded.meta.items() >= META.items()
+    for name, tensor in state(node).items():
+        same = loaded.tensors[name]
+        assert same.dtype == tensor.dtype
+        assert same.shape == tensor.shape
+        assert same.contiguous().numpy().tobytes() == tensor.contiguous().numpy().tobytes()
 
 
-def test_each_node_finds_its_own_newest_round(tmp_path: Path) -> None:
-    save(tmp_path, 10)
-    save(tmp_path, 20, only=0)
+def test_a_new_generator_precedes_the_files_of_an_earlier_release(tmp_path: Path) -> None:
+    path = save(tmp_path, 10, "0.13")
+    checkpoint.save(tmp_path, {"new": torch.ones(1)}, {}, round=10)
+    assert (list(checkpoint.load(path).tensors), checkpoint.load(path, 1).tensors.keys()) == (
+        ["new"],
+        state().keys(),
+    )
+    save(tmp_path, 20, keep=1)
     assert [checkpoint.round_of(checkpoint.find(tmp_path, node)) for node in (0, 1)] == [20, 10]
+    assert sorted(os.listdir(path)) == ["node-001.json", "node-001.safetensors"]
 
 
-def test_the_last_few_are_kept(tmp_path: Path) -> None:
+def test_an_earlier_save_without_its_manifest_counts_for_nothing(tmp_path: Path) -> None:
+    whole = save(tmp_path, 10, "0.13")
+    (save(tmp_path, 20, "0.13") / "node-000.json").unlink()
+    assert checkpoint.find(tmp_path) == whole
+
+
+def test_the_last_few_are_kept_and_so_are_the_users_files(tmp_path: Path) -> None:
+    (save(tmp_path, 5) / "generator.safetensors").write_text("a user's export")
     for round_ in range(10, 70, 10):
         save(tmp_path, round_, keep=2)
-    found = sorted(path.name for path in tmp_path.iterdir())
-    assert found == ["round-00000050", "round-00000060"]
+    assert sorted(os.listdir(tmp_path)) == ["round-00000005", "round-00000050", "round-00000060"]
+    assert os.listdir(tmp_path / "round-00000005") == ["generator.safetensors"]
 
 
-def test_a_resume_from_an_earlier_round_leaves_the_later_ones_behind(tmp_path: Path) -> None:
+@pytest.mark.parametrize("form", FILES)
+def test_a_resume_from_an_earlier_round_leaves_the_later_ones_behind(tmp_path: Path, form: str) -> None:
     for round_ in (40, 60, 80):
-        save(tmp_path, round_)
-    path = save(tmp_path, 45)
-    assert checkpoint.find(tmp_path) == path
-    assert sorted(path.name for path in tmp_path.iterdir()) == ["round-00000040", "round-00000045"]
+        save(tmp_path, round_, form)
+    save(tmp_path, 45)
+    assert [path.name for path in checkpoint.rounds(tmp_path)] == ["round-00000040", "round-00000045"]
 
 
 def test_nothing_to_resume_from(tmp_path: Path) -> None:
@@ -90,38 +110,35 @@ def test_nothing_to_resume_from(tmp_path: Path) -> None:
         checkpoint.find(tmp_path / "nowhere")
 
 
-@pytest.mark.parametrize("name", ["node-001.safetensors", "node-001.json"])
-def test_every_changed_byte_is_found(tmp_path: Path, name: str) -> None:
-    path = save(tmp_path, 5)
+@pytest.mark.parametrize(("form", "name"), EACH_FILE)
+def test_every_changed_byte_is_found(tmp_path: Path, form: str, name: str) -> None:
+    node, _ = FILES[form]
+    path = save(tmp_path, 5, form)
     whole = (path / name).read_bytes()
-    if name.endswith(".json"):
-        positions = [i for i, byte in enumerate(whole) if byte not in b" \n"]  # white space means nothing
-    else:
-        positions = [*range(0, len(whole), 7), len(whole) - 1]
-    for position in positions:
+    for position in range(len(whole)):
         (path / name).write_bytes(whole[:position] + bytes([whole[position] ^ 1]) + whole[position + 1 :])
-        with pytest.raises(DanceError, match=name) as error:
-            checkpoint.load(path, 1)
-        assert "--resume" in str(error.value) or "resume with" in str(error.value)
+        with pytest.raises(DanceError, match=f"(?s){name}: damaged file.*--resume"):
+            checkpoint.load(path, node)
     (path / name).write_bytes(whole)
-    checkpoint.load(path, 1)
+    checkpoint.load(path, node)
 
 
-@pytest.mark.parametrize("name", ["node-001.safetensors", "node-001.json"])
+@pytest.mark.parametrize(("form", "name"), EACH_FILE)
 @pytest.mark.parametrize("kept", [0, 1, 8, 50, -1])
-def test_truncated_and_missing_files_are_named(tmp_path: Path, name: str, kept: int) -> None:
-    path = save(tmp_path, 5)
+def test_truncated_and_missing_files_are_named(tmp_path: Path, form: str, name: str, kept: int) -> None:
+    node, _ = FILES[form]
+    path = save(tmp_path, 5, form)
     whole = (path / name).read_bytes()
     (path / name).write_bytes(whole[:kept])
-    with pytest.raises(DanceError, match=f"{name} is corrupt"):
-        checkpoint.load(path, 1)
+    with pytest.raises(DanceError, match=f"{name}: damaged file"):
+        checkpoint.load(path, node)
     (path / name).unlink()
-    with pytest.raises(DanceError, match=f"{name} is missing"):
-        checkpoint.load(path, 1)
+    with pytest.raises(DanceError, match=f"{name}: cannot be read"):
+        checkpoint.load(path, node)
 
 
 def test_another_nodes_file_is_refused(tmp_path: Path) -> None:
-    path = save(tmp_path, 5)
+    path = save(tmp_path, 5, "0.13")
     for end in ("json", "safetensors"):
         (path / f"node-001.{end}").write_bytes((path / f"node-000.{end}").read_bytes())
     with pytest.raises(DanceError, match="belongs to node 0"):
@@ -130,18 +147,9 @@ def test_another_nodes_file_is_refused(tmp_path: Path) -> None:
 
 def test_corrupt_newest_round_is_an_error_not_a_silent_step_back(tmp_path: Path) -> None:
     save(tmp_path, 10)
-    path = save(tmp_path, 20)
-    for node in range(2):
-        (path / f"node-{node:03d}.json").write_bytes(b"{")
-    with pytest.raises(DanceError, match=r"round-00000020/node-000\.json is corrupt"):
-        checkpoint.load(checkpoint.find(tmp_path), 0)
-
-
-def test_meta_must_be_json(tmp_path: Path) -> None:
-    with pytest.raises(ValueError, match="must be JSON"):
-        checkpoint.save(tmp_path, 0, {}, {"x": {1, 2}}, round=1)
-    with pytest.raises(ValueError, match="at least 1"):
-        checkpoint.save(tmp_path, 0, {}, {}, round=1, keep=0)
+    (save(tmp_path, 20) / "finished.safetensors").write_bytes(b"{")
+    with pytest.raises(DanceError, match=r"round-00000020/finished\.safetensors: damaged"):
+        checkpoint.load(checkpoint.find(tmp_path))
 
 
 def _save_for_ever(folder: str) -> None:
@@ -149,7 +157,7 @@ def _save_for_ever(folder: str) -> None:
     while True:
         round_ += 1
         tensors = {"x": torch.full((200_000,), float(round_))}
-        checkpoint.save(Path(folder), 0, tensors, {"round": round_}, round=round_, keep=2)
+        checkpoint.save(Path(folder), tensors, {}, round=round_, keep=2)
 
 
 @pytest.mark.processes
@@ -165,7 +173,6 @@ def test_killed_while_writing_leaves_a_whole_checkpoint(tmp_path: Path) -> None:
     os.kill(process.pid, signal.SIGKILL)
     process.join()
     loaded = checkpoint.load(checkpoint.find(tmp_path), 0)
-    assert loaded.meta["round"] == loaded.round
     assert bool((loaded.tensors["x"] == loaded.round).all())
 
 
@@ -183,10 +190,10 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
 
 @pytest.mark.processes
 def test_full_disk_keeps_the_old_checkpoint(small_disk: Path) -> None:
-    first = checkpoint.save(small_disk, 0, {"x": torch.zeros(1000)}, {}, round=1)
+    first = save(small_disk, 1)
     with pytest.raises(DanceError, match="disk is full") as error:
-        checkpoint.save(small_disk, 0, {"x": torch.zeros(100_000)}, {}, round=2)
-    assert "node-000.safetensors" in str(error.value)
+        checkpoint.save(small_disk, {"x": torch.zeros(100_000)}, {}, round=2)
+    assert "finished.safetensors" in str(error.value)
     assert "another path" in str(error.value)
     assert checkpoint.find(small_disk) == first
     checkpoint.load(first, 0)
@@ -207,15 +214,14 @@ def test_full_disk_error_of_any_writer() -> None:
 def test_a_file_in_the_place_of_the_folder(tmp_path: Path) -> None:
     (tmp_path / "out").write_text("mine")
     with pytest.raises(DanceError, match="a file stands where a folder is needed"):
-        checkpoint.save(tmp_path / "out" / "checkpoints", 0, {}, {}, round=1)
+        checkpoint.save(tmp_path / "out" / "checkpoints", {}, {}, round=1)
     assert (tmp_path / "out").read_text() == "mine"
 
 
-def test_json_is_readable_by_people(tmp_path: Path) -> None:
-    path = save(tmp_path, 5)
-    head = json.loads((path / "node-000.json").read_text())
-    assert head["round"] == 5
-    assert head["meta"]["seed"] == 2**63
+def test_the_library_alone_reads_the_description(tmp_path: Path) -> None:
+    with safe_open(save(tmp_path, 5) / "finished.safetensors", "pt") as file:
+        meta = {key: json.loads(text) for key, text in file.metadata().items()}
+    assert meta.items() >= {**META, "round": 5}.items()
 
 
 @pytest.mark.parametrize(

@@ -196,7 +196,7 @@ def test_a_signal_at_one_of_three_machines_stops_all_after_the_same_round(tmp_pa
             )
         )
     try:
-        saved = outs[0] / "checkpoints/round-00000005/node-000.json"  # an evaluation follows
+        saved = outs[0] / "checkpoints/round-00000005/finished.safetensors"  # an evaluation follows
         wait_for(saved.exists, *processes)
         processes[2].send_signal(signal.SIGTERM)
         said = [process.communicate(timeout=HANGS_S)[0] for process in processes]

@@ -88,7 +88,7 @@ def test_half_of_the_time_a_size_is_kept_then_the_next_one_fades_in() -> None:
 def tensors(folder: Path) -> dict[str, Tensor]:
     return {
         f"{file.stem} {name}": tensor
-        for file in sorted(folder.glob("checkpoints/round-00000008/node-000.safetensors"))
+        for file in sorted(folder.glob("checkpoints/round-00000008/finished.safetensors"))
         for name, tensor in load_file(file).items()
     }
 

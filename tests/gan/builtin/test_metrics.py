@@ -277,10 +277,9 @@ def test_a_network_of_each_built_in_data_set_comes_with_the_package(
     name: str, kind: type[FeatureNetwork], shape: tuple[int, int, int]
 ) -> None:
     (path,) = SHIPPED.glob(f"{name}-*.safetensors")
-    known = _load(path, kind(shape, 10))  # checks its digest
-    assert known is not None
-    assert known.accuracy is not None
-    assert known.accuracy > (0.75 if name == "cifar10" else 0.9)
+    accuracy = _load(path, kind(shape, 10))  # checks its digest
+    assert accuracy is not None
+    assert accuracy > (0.75 if name == "cifar10" else 0.9)
 
 
 def test_the_network_of_the_package_is_taken_and_gives_the_fid_it_gave_elsewhere(

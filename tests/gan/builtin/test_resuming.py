@@ -78,7 +78,7 @@ def test_a_first_checkpoint_that_was_broken_off_counts_for_nothing(tmp_path: Pat
     """The generator is written last."""
     _train(tmp_path / "whole")
     _train(tmp_path / "killed", rounds=2)
-    (tmp_path / "killed/checkpoints/round-00000002/node-000.json").unlink()
+    (tmp_path / "killed/checkpoints/round-00000002/finished.safetensors").unlink()
     _train(tmp_path / "killed", resume="auto")
     _assert_equal_generators(tmp_path / "whole", tmp_path / "killed")
 
@@ -97,11 +97,11 @@ def test_a_full_disk_ends_no_training(
 ) -> None:
     save = checkpoint.save
 
-    def saved(folder: Path, *values: Any, round: int, **others: Any) -> Path:
+    def saved(folder: Path, *values: Any, round: int, **others: Any) -> None:
         with explain_write_errors(folder):
             if round == 2:
                 raise OSError(errno.ENOSPC, "No space left on device")
-        return save(folder, *values, round=round, **others)
+        save(folder, *values, round=round, **others)
 
     monkeypatch.setattr(checkpoint, "save", saved)
     assert _train(tmp_path).rounds == 4
@@ -114,13 +114,13 @@ def test_a_damaged_generator_is_named_and_written_again(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     _train(tmp_path)
-    file = tmp_path / "checkpoints/round-00000004/node-000.safetensors"
-    whole = file.read_bytes()
-    file.write_bytes(whole[:-1])
+    file = tmp_path / "checkpoints/round-00000004/finished.safetensors"
+    whole = checkpoint.load(file.parent).tensors
+    file.write_bytes(file.read_bytes()[:-1])
     train(RunConfig(resume=str(tmp_path)))
     said = capsys.readouterr().out
-    assert f"checkpoint {file} is corrupt" in said
-    assert file.read_bytes() == whole
+    assert f"{file}: damaged file" in said
+    torch.testing.assert_close(checkpoint.load(file.parent).tensors, whole, rtol=0, atol=0)
 
 
 @pytest.mark.parametrize(

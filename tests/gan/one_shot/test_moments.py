@@ -85,7 +85,7 @@ def test_a_run_on_digits_draws_them_and_keeps_nothing_else(tmp_path: Path) -> No
     program = torch.export.load(done.folder / "generator.pt2").module()
     noise, labels = torch.randn(7, generator.noise_size), torch.arange(7)
     torch.testing.assert_close(program(noise, labels), generator(noise, labels))
-    assert [path.name for path in done.folder.glob("checkpoints/*/*.safetensors")] == ["node-000.safetensors"]
+    assert [path.name for path in done.folder.glob("checkpoints/*/*.safetensors")] == ["finished.safetensors"]
     assert all(json.loads(path.read_text()).keys() == {"images"} for path in done.folder.rglob("data-*.json"))
     sent = json.loads((done.folder / "sent.json").read_text())
     assert sent["1"]["sum"]["content"] == "sums over its images with noise"

@@ -20,6 +20,7 @@ from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.output.report import copy_run
 from dance.gan.builtin.process import say
 from dance.gan.builtin.session import Session
+from dance.gan.common.stored import Stored
 
 _UNNAMED = "earlier"  # the id of a run whose checkpoints have none
 _CHANGEABLE_SETTINGS = {
@@ -29,7 +30,7 @@ _CHANGEABLE_SETTINGS = {
 }
 
 
-def _load_newest(folder: Path) -> checkpoint.Checkpoint:
+def _load_newest(folder: Path) -> Stored:
     return checkpoint.load(checkpoint.newest_readable(folder, HUB), HUB)
 
 
@@ -56,7 +57,7 @@ def migrate_checkpoints(session: Session) -> None:
             continue
         path = checkpoint.newest_readable(config.folder, old_node, say)
         meta = checkpoint.load(path, old_node).meta
-        if meta.get(checkpoint.GENERATOR_ONLY):
+        if checkpoint.is_finished(path, old_node):
             raise DanceError(f"resume: {session.checkpoints} lacks the files of node {node}; restore them")
         if (meta["session"] or _UNNAMED) == session.run_id:
             migrate_run(path, config, [node], session.checkpoints, session.data.parts[0].shape[1:])

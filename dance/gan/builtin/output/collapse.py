@@ -63,9 +63,7 @@ def _comparable_lines(line: Line, history: Sequence[Line]) -> list[Line]:
 
 def keep(run: Path, state: Mapping[str, Tensor], meta: Mapping[str, Any], rounds_done: int) -> None:
     """Replaces the generator in RUN/best, which `load_generator` reads as it does a checkpoint."""
-    checkpoint.save(
-        run / BEST, 0, state, {**meta, checkpoint.GENERATOR_ONLY: True}, round=rounds_done, keep=1
-    )
+    checkpoint.save(run / BEST, state, meta, round=rounds_done, keep=1)
 
 
 def remedy(run: Path) -> str:

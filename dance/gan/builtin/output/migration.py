@@ -1,4 +1,4 @@
-"""Completes the checkpoints of earlier releases on loading."""
+"""Reads the checkpoints of earlier releases as today's, and completes their folders."""
 
 from __future__ import annotations
 
@@ -8,13 +8,34 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from dance.base.store import hash_bytes, read_verified
+from dance.data.common.reading import reading
 from dance.errors import DanceError
 from dance.gan.builtin.config import RunConfig
+from dance.gan.common.stored import Stored
 
 # Marks checkpoints and offline files that take `Choice.make_relative`; earlier ones sample as they did.
 RELATIVE = "relative_choice"
 
 _LARGEST_SIDE = 1024  # of images whose size a checkpoint does not tell
+
+
+def read_node_files(path: Path, node_id: int, remedy: str) -> Stored:
+    """Reads a node's manifest, which has its own SHA-256 as "check", and the tensors beside it."""
+    from safetensors.torch import load
+
+    with reading(path, remedy):
+        manifest = json.loads(path.read_bytes())
+        if manifest.pop("check") != hash_bytes(json.dumps(manifest, sort_keys=True).encode()):
+            raise ValueError("it does not have the content that was written")
+        if manifest["node"] != node_id:
+            raise ValueError(f"it belongs to node {manifest['node']}, not {node_id}")
+    tensor_path = path.with_suffix(".safetensors")
+    with reading(tensor_path, remedy):
+        data = read_verified(tensor_path, manifest["sha256"])
+        if data is None:
+            raise ValueError("it does not have the content that was written")
+        return Stored(load(data), {**manifest["meta"], "round": manifest["round"]})
 
 
 def migrate_meta(saved: dict[str, Any], round_folder: Path) -> dict[str, Any]:

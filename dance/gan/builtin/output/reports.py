@@ -30,8 +30,6 @@ from dance.gan.builtin.output.usage import Usage
 from dance.gan.builtin.process import say
 from dance.gan.builtin.stopping import Stop
 
-_GENERATOR_META = {checkpoint.GENERATOR_ONLY: True}  # Any state of the training is in the files of `attach`.
-
 
 @dataclass(frozen=True, kw_only=True)
 class Result:
@@ -244,7 +242,7 @@ class Output(ExitStack):
         is_first = not self._config.simulate and checkpoint.latest(self._config.folder, HUB) is None
         is_due = is_first or rounds_done // interval > self._recorded_round // interval
         if generator is not None and self.saves_generator and is_due:
-            self.store(generator.tensors, rounds_done, _GENERATOR_META)
+            self.store(generator.tensors, rounds_done, {})
         if self._evaluates_at(rounds_done):
             try:
                 self._folder.evaluate(generator, line)
@@ -270,7 +268,7 @@ class Output(ExitStack):
         self._usage.halt()
         line = self._make_line(rounds_done, rows, generator, metrics)
         if self.saves_generator:
-            self.store(generator.tensors, rounds_done, _GENERATOR_META)
+            self.store(generator.tensors, rounds_done, {})
         outcome = {
             "interrupted": has_work_left or (rounds_done < config.rounds and not self._is_spent),
             "lost_nodes": sorted(set(range(config.num_nodes)) - {row["node"] for row in rows})
@@ -315,7 +313,7 @@ class Output(ExitStack):
         )
 
     def store(self, tensors: Mapping[str, Tensor], rounds_done: int, meta: Mapping[str, Any]) -> None:
-        """Writes node 0's part of checkpoints/round-N, which `load_generator` reads."""
+        """Writes checkpoints/round-N, which `load_generator` reads."""
         run_meta = {
             "config": hide_data(self._config.to_json(), self._config.folder),
             "images": self._images,
@@ -325,7 +323,7 @@ class Output(ExitStack):
             "rows": list(self._rows.values()),
         }
         folder = self._config.folder / "checkpoints"
-        write = partial(checkpoint.save, folder, HUB, tensors, {**run_meta, **meta}, round=rounds_done)
+        write = partial(checkpoint.save, folder, tensors, {**run_meta, **meta}, round=rounds_done)
         with self._stop.saving():
             self._saver.save(write, rounds_done)
 

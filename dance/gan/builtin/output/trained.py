@@ -39,7 +39,7 @@ def load_trained(
     round_folder = _find_newest_round(folder)
     if site is not None:
         raise ValueError(f"--site: {folder} is a run of `dance train`, which has no styles; drop it")
-    state = checkpoint.load(round_folder, 0)
+    state = checkpoint.load(round_folder)
     config = checkpoint.config_of(round_folder, state)
     image_meta = state.meta["images"]  # from `describe_images`
     custom_generator = None if models is None else models.generator
@@ -86,8 +86,8 @@ def _support_truncation(module: nn.Module, config: RunConfig) -> None:
 
 
 def _find_newest_round(folder: Path) -> Path:
-    """Returns the newest round with a part of node 0, which holds the generator."""
-    round_folder = checkpoint.latest(folder, 0)
+    """Returns the newest round that has a generator."""
+    round_folder = checkpoint.latest(folder)
     if round_folder is not None:
         return round_folder
     if not folder.exists():

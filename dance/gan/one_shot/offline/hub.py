@@ -20,7 +20,6 @@ from dance.data import ImageData, load
 from dance.data.common.images import format_shape
 from dance.distributed.exchange import Count
 from dance.errors import DanceError
-from dance.gan.builtin.config import HUB
 from dance.gan.builtin.config.defaults import with_model_defaults
 from dance.gan.builtin.config.settings import OFFLINE_PLAN_FIELDS
 from dance.gan.builtin.data.node_data import make_image_fit
@@ -257,7 +256,7 @@ def _write_run_folder(
             folder.continue_after(config.rounds)
             meta = {"algorithm": {}, "config": config.to_json(), "images": image_info, "seconds": 0.0}
             state = mixture.generator.tensors
-            checkpoint.save(out / "checkpoints", HUB, state, meta, round=config.rounds)
+            checkpoint.save(out / "checkpoints", state, meta, round=config.rounds)
             _copy_inputs(inputs, out / "checkpoints")
         metrics = make_line(traffic_rows, config, config.rounds, 0.0)
         folder.end(mixture.generator, metrics, outcome)
