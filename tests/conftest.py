@@ -9,6 +9,7 @@ import signal
 import sys
 from collections.abc import Generator, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -67,16 +68,16 @@ def _curves_drawn_once(request: pytest.FixtureRequest) -> Iterator[None]:
     if report is None or request.path.stem.startswith(("test_report", "test_moments")):  # they look at it
         yield
         return
-    draw = report.curves_png
+    draw = report.draw_charts
 
-    def drawn(lines: list[dict[str, object]]) -> bytes:
-        kinds = frozenset(name for line in lines for name, value in line.items() if value)
+    def drawn(charts: list[Any]) -> bytes:
+        kinds = frozenset(curve.label for chart in charts for curve in chart.curves)
         if kinds not in _CURVES:
-            _CURVES[kinds] = draw(lines)
+            _CURVES[kinds] = draw(charts)
         return _CURVES[kinds]
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(report, "curves_png", drawn)
+        patch.setattr(report, "draw_charts", drawn)
         yield
 
 

@@ -1,17 +1,13 @@
-"""The charts of reports. matplotlib draws them as SVG, in colours that suit light and dark pages."""
+"""The charts of reports. matplotlib draws them in colours that suit light and dark pages."""
 
 from __future__ import annotations
 
-import base64
 import io
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import partial
 from typing import TYPE_CHECKING
-
-from dance.base.write_text import escape_invisible
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -28,8 +24,6 @@ _STYLE = {
 }
 _LOG_RATIO = 8.0  # above this ratio of maximum to minimum, an axis is logarithmic
 _MIN_X_SHARE = 2e-3  # of a curve's last x; earlier points would stretch a logarithmic axis
-_MAX_LABELLED_BARS = 20
-_MAX_LETTERS = 12  # of a name below a bar
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -43,15 +37,10 @@ class Curve:
     high: tuple[float, ...]
 
 
-def draw_curves(curves: Sequence[Curve], labels: Sequence[str], *, x_title: str, y_title: str) -> str:
-    """Returns the URL of a chart of lines with bands. A curve's place in ``labels`` gives its colour."""
-    return _render(partial(plot_curves, curves, labels, x_title, y_title), 3.9, 2.7)
-
-
 def plot_curves(
     curves: Sequence[Curve], labels: Sequence[str], x_title: str, y_title: str, axes: Axes
 ) -> None:
-    """Plots the lines of `draw_curves` into ``axes``; they are dashed once the colours repeat."""
+    """Plots lines with bands. A place in ``labels`` gives a colour, and dashes once the colours repeat."""
     for curve in curves:
         repeats, colour = divmod(labels.index(curve.label), len(COLOURS))
         first = sum(x <= _MIN_X_SHARE * curve.x[-1] for x in curve.x)
@@ -74,25 +63,6 @@ def _label_in_decimals(axis: Axis) -> None:
     low, high = axis.get_data_interval()
     axis.set_major_formatter("{x:g}")
     axis.set_minor_formatter(lambda x, _: f"{x:g}" if high < 100 * low and f"{x:e}"[0] == "3" else "")
-
-
-def draw_shares(shares: Sequence[float], colour: int, names: Sequence[str] = ()) -> str:
-    """Returns the URL of a chart with a bar for each class's share, and a line at the uniform share."""
-
-    def plot(axes: Axes) -> None:
-        classes = range(len(shares))
-        axes.bar(classes, shares, color=COLOURS[colour % len(COLOURS)])
-        axes.axhline(1 / len(shares), color=_INK, linestyle="--", linewidth=1)
-        if len(shares) <= _MAX_LABELLED_BARS:
-            texts = [escape_invisible(name)[:_MAX_LETTERS] for name in names or classes]
-            axes.set_xticks(classes, texts, rotation=90 if names else 0, fontsize=8)
-
-    return _render(plot, 2.8, 2.0)
-
-
-def _render(plot: Callable[[Axes], None], width: float, height: float) -> str:
-    """Returns `render_svg` as a data URL."""
-    return f"data:image/svg+xml;base64,{base64.b64encode(render_svg(plot, width, height)).decode()}"
 
 
 @contextmanager

@@ -31,7 +31,7 @@ from dance.gan.builtin.config.data_paths import make_placeholder
 from dance.gan.builtin.data.node_data import FOLDERS, is_private
 from dance.gan.builtin.output import checkpoint
 from dance.gan.common.devices import choose_device
-from dance.gan.common.pictures import are_points, rows_png
+from dance.gan.common.pictures import are_points, sheets_png
 from dance.gan.common.pretrained import DINOV2, WEIGHTS
 from dance.gan.common.settings import format_flag
 from dance.gan.common.stored import read_stored, write_stored
@@ -78,7 +78,9 @@ class Judged:
 
     def sheet(self) -> bytes:
         """Returns a PNG with a row of uncurated samples for each source. It shows no real image."""
-        return rows_png({f"{name}: KID {row.kid:.2f}": self.images[name] for name, row in self.rows.items()})
+        return sheets_png(
+            {f"{name}: KID {row.kid:.2f}": self.images[name] for name, row in self.rows.items()}
+        )
 
 
 def _report(row: Evaluation) -> dict[str, float | None]:

@@ -1,6 +1,6 @@
 """The charts of reports are valid SVG, whatever they are given."""
 
-from urllib.request import urlopen
+from functools import partial
 from xml.etree import ElementTree
 
 import matplotlib
@@ -11,15 +11,15 @@ from dance.base import charts
 pytestmark = pytest.mark.filterwarnings("error::UserWarning", "ignore::DeprecationWarning")
 
 
-def read_texts(url: str) -> list[str]:
-    return ["".join(text.itertext()) for text in ElementTree.parse(urlopen(url)).findall(".//{*}text")]
+def read_texts(curves: list[charts.Curve], x_title: str = "step") -> list[str]:
+    svg = charts.render_svg(partial(charts.plot_curves, curves, ["a"], x_title, "KID"), 4, 3)
+    return ["".join(text.itertext()) for text in ElementTree.fromstring(svg).findall(".//{*}text")]
 
 
-def test_names_stay_text_under_any_settings_of_the_user() -> None:
-    names = ["$x^2$", "$\\frac$", "<b>&", "好中球", "न्यूट्रो", "a\x1b[0m"]
+@pytest.mark.parametrize("name", ["$x^2$", "$\\frac$", "<b>&", "好中球", "न्यूट्रो"])
+def test_names_stay_text_under_any_settings_of_the_user(name: str) -> None:
     with matplotlib.rc_context({"text.usetex": True}):
-        below_bars = read_texts(charts.draw_shares([1 / 6] * 6, 11, names))
-    assert {*names[:-1], "a\\x1b[0m"} <= set(below_bars)
+        assert name in read_texts([], name)
 
 
 @pytest.mark.parametrize(
@@ -34,6 +34,6 @@ def test_names_stay_text_under_any_settings_of_the_user() -> None:
 )
 def test_curves_have_plain_numbers_on_their_axes(x: tuple[float, ...], y: tuple[float, ...]) -> None:
     curves = [charts.Curve(label="a", x=x, mean=y, low=y, high=y)] if x else []
-    texts = read_texts(charts.draw_curves(curves, ["a"], x_title="step", y_title="KID"))
+    texts = read_texts(curves)
     numbers = {float(text.replace("\N{MINUS SIGN}", "-")) for text in texts if text not in ("step", "KID")}
     assert len(numbers) >= 3

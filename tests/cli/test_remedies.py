@@ -158,7 +158,7 @@ def test_every_remedy_leads_to_a_command_that_works(
 ) -> None:
     monkeypatch.setattr("dance.gan.builtin.run.export_run", lambda *_: None)  # these take seconds
     monkeypatch.setattr("dance.gan.builtin.output.folder._load_classifier", lambda *_: None)
-    monkeypatch.setattr("dance.gan.builtin.output.folder.beside_png", lambda *_: b"")
+    monkeypatch.setattr("dance.gan.builtin.output.pictures.sheets_png", lambda *_: b"")
     before, todo, count = contents(prepared), [[mistake.split()]], 0
     while todo:
         *earlier, words = todo.pop()

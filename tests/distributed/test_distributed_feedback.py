@@ -20,7 +20,7 @@ import dance
 import dance.distributed as dd
 from dance.codecs.feedback import reshard
 from dance.distributed.engine.residuals import add_keeping_rounding_error
-from dance.gan.builtin.output.report import read_metrics
+from dance.gan.builtin.output.files import read_metrics
 from dance.local_sgd import LocalSGD
 from dance.local_sgd.outer import averaging
 from dance.policy import Fixed, PerLayer

@@ -15,7 +15,7 @@ from dance import codec, encode
 from dance.bandwidth import LinkEstimate, LinkMeter
 from dance.codecs.feedback import ErrorFeedback
 from dance.errors import DanceError
-from dance.gan.builtin.output.report import read_metrics
+from dance.gan.builtin.output.files import read_metrics
 from dance.policy import Auto, Fixed, PerLayer, Policy, Schedule, Send
 from dance.policy.base import ask
 from dance.policy.log import CallLog

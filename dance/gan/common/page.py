@@ -1,8 +1,8 @@
-"""The template of HTML reports. It escapes the control characters and the markup of all values."""
+"""The frame of all HTML pages. It escapes the control characters and the markup of all values."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from jinja2 import Template
 
 
+@cache
 def load_template(path: Path) -> Template:
     """Returns a template that may extend page.html.jinja, and import from parts.html.jinja."""
     import jinja2  # it is optional
@@ -29,13 +30,3 @@ def load_template(path: Path) -> Template:
 def _escape_control_characters(value: object) -> object:
     """Filters every value that the template prints, unless it is marked as HTML already."""
     return value if hasattr(value, "__html__") else escape_invisible(value)
-
-
-def assign_css_classes(names: Iterable[str]) -> dict[str, str]:
-    """Gives each distinct name a colour, and dashes too once the colours repeat."""
-    css_classes = {}
-    for index, name in enumerate(dict.fromkeys(names)):
-        css_classes[name] = f"c{index % len(COLOURS)}"
-        if index >= len(COLOURS):
-            css_classes[name] += " dashed"
-    return css_classes

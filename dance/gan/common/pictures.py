@@ -38,60 +38,38 @@ _COLUMNS = 8
 _MAX_CLASSES = 12  # that have a column each
 
 
-def grid_png(images: torch.Tensor, columns: int | None = None, names: Sequence[str] = ()) -> bytes:
-    """Returns the PNG of a grid of images (n, c, h, w) in [-1, 1], c 1 or 3; NaN is grey.
+def samples_png(images: torch.Tensor, columns: int | None = None, names: Sequence[str] = ()) -> bytes:
+    """Returns the PNG of a grid of images (n, c, h, w) in [-1, 1], or of points (n, 1, 1, 2); NaN is grey.
 
     columns: None: as many as make it nearly square. names: the column headings, cycled.
     """
+    if are_points(images.shape[1:]):
+        return _scatter_png(images)
     return png_of(_draw_sheet(images, columns, names))
 
 
-def samples_png(images: torch.Tensor, columns: int | None = None, names: Sequence[str] = ()) -> bytes:
-    return scatter_png(images) if are_points(images.shape[1:]) else grid_png(images, columns, names)
-
-
-def beside_png(
-    generated: torch.Tensor, real: torch.Tensor | None, title: str, columns: int, names: Sequence[str] = ()
+def sheets_png(
+    images: Mapping[str, torch.Tensor], columns: int | None = None, names: Sequence[str] = ()
 ) -> bytes:
-    """Returns the PNG of generated images with `title` above them, and to their right real ones."""
-    from PIL import Image
+    """Returns the PNG of a sheet under each title: side by side, or without ``columns`` as a row each."""
+    from PIL import Image, ImageDraw
 
-    titles = [title]
-    sheets = [_draw_sheet(generated, columns, names)]
-    if real is not None:
-        titles.append("real")
-        sheets.append(_draw_sheet(real, columns, names))
-    widths = []  # including the gap after each sheet
-    for text, sheet in zip(titles, sheets, strict=True):
-        title_width = math.ceil(_load_font(_TITLE_FONT_SIZE).getlength(text)) + 2 * _GAP
-        widths.append(max(sheet.width, title_width) + _TITLE_PIXELS)
-    height = max(sheet.height for sheet in sheets) + _TITLE_PIXELS
-    page = Image.new(sheets[0].mode, (sum(widths) - _TITLE_PIXELS, height), "white")
-    left = 0
-    for text, sheet, width in zip(titles, sheets, widths, strict=True):
-        _paste_with_title(page, sheet, text, left=left, top=0)
-        left += width
+    first, *others = images.values()
+    if are_points(first.shape[1:]):
+        return _scatter_png(first, others, "; grey: ".join(images))
+    font = _load_font(_TITLE_FONT_SIZE)
+    titles = list(map(escape_invisible, images))
+    sheets = [_draw_sheet(batch, columns or len(batch), names) for batch in images.values()]
+    title_width = math.ceil(max(map(font.getlength, titles))) + 2 * _GAP
+    width = max(title_width, *(sheet.width for sheet in sheets))
+    height = _TITLE_PIXELS + max(sheet.height for sheet in sheets)
+    across, down = (width + _TITLE_PIXELS, 0) if columns else (0, height)
+    mode = "L" if all(sheet.mode == "L" for sheet in sheets) else "RGB"
+    page = Image.new(mode, (width + across * len(others), height + down * len(others)), "white")
+    for index, (title, sheet) in enumerate(zip(titles, sheets, strict=True)):
+        page.paste(sheet, (index * across, index * down + _TITLE_PIXELS))
+        ImageDraw.Draw(page).text((index * across + _GAP, index * down + 5), title, fill="black", font=font)
     return png_of(page)
-
-
-def rows_png(rows: Mapping[str, torch.Tensor], names: Sequence[str] = ()) -> bytes:
-    """Returns the PNG of a row of images (n, c, h, w) under each title, with ``names`` above its columns."""
-    from PIL import Image
-
-    sheets = {title: _draw_sheet(images, len(images), names) for title, images in rows.items()}
-    width = max(sheet.width for sheet in sheets.values())
-    row_height = _TITLE_PIXELS + max(sheet.height for sheet in sheets.values())
-    page = Image.new("RGB", (width, row_height * len(sheets)), "white")
-    for index, (title, sheet) in enumerate(sheets.items()):
-        _paste_with_title(page, sheet, escape_invisible(title), left=0, top=index * row_height)
-    return png_of(page)
-
-
-def _paste_with_title(page: PilImage, sheet: PilImage, title: str, *, left: int, top: int) -> None:
-    from PIL import ImageDraw
-
-    page.paste(sheet, (left, top + _TITLE_PIXELS))
-    ImageDraw.Draw(page).text((left + _GAP, top + 5), title, fill="black", font=_load_font(_TITLE_FONT_SIZE))
 
 
 def png_of(image: PilImage) -> bytes:
@@ -150,15 +128,14 @@ def are_points(image_shape: Sequence[int]) -> bool:
     return tuple(image_shape) == (1, 1, 2)
 
 
-def scatter_png(points: torch.Tensor, real: torch.Tensor | None = None, title: str = "") -> bytes:
+def _scatter_png(points: torch.Tensor, real: Sequence[torch.Tensor] = (), title: str = "") -> bytes:
     """Returns the PNG of points (n, 1, 1, 2) in the square [-1, 1], over real ones in grey."""
 
     def plot(figure: Figure) -> None:
         axes = figure.subplots()
-        for cloud, colour, size in ((real, _GREY, 2), (points, charts.COLOURS[0], 4)):
-            if cloud is not None:
-                x, y = cloud.detach().cpu().float().flatten(1).T.tolist()
-                axes.scatter(x, y, s=size, alpha=0.3, color=colour, linewidths=0)
+        for cloud, colour, size in (*((cloud, _GREY, 2) for cloud in real), (points, charts.COLOURS[0], 4)):
+            x, y = cloud.detach().cpu().float().flatten(1).T.tolist()
+            axes.scatter(x, y, s=size, alpha=0.3, color=colour, linewidths=0)
         axes.set(title=title, xlim=(-1.1, 1.1), ylim=(-1.1, 1.1), aspect="equal")
 
     return figure_png(plot, 6, 6)

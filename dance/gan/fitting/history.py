@@ -8,10 +8,9 @@ from pathlib import Path
 
 from dance.base.records import convert
 from dance.data.common.reading import reading
-from dance.gan.common.settings import BEST
 from dance.gan.fitting.findings import Findings
 from dance.gan.scores.at_sites.table import Scores, SiteScores
-from dance.gan.styled.runs import DESCRIPTION, RunInfo, read_info
+from dance.gan.styled.runs import RunInfo, locate_run, read_info
 
 HISTORY = "scores.json"
 _MAX_SCORE = 100.0  # the KID of normalized features is at most 16
@@ -26,7 +25,7 @@ class History:
     @staticmethod
     def read(run: Path, info: RunInfo) -> History:
         """The folder `best` has the history of its run."""
-        path = (run.parent if run.name == BEST and (run.parent / DESCRIPTION).exists() else run) / HISTORY
+        path = locate_run(run) / HISTORY
         if not path.exists():
             return History()
         with reading(path, "restore or remove it"):

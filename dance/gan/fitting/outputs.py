@@ -3,25 +3,23 @@
 from __future__ import annotations
 
 import os
-import shutil
 from pathlib import Path
 
 import torch
 
-from dance.base.files import explain_write_errors, is_edited, locate_earlier, seal, write_file
+from dance.base.files import write_file
 from dance.base.transcript import say
-from dance.gan.common.pictures import rows_png
-from dance.gan.common.settings import BEST, PRIVATE
+from dance.gan.common.pictures import sheets_png
+from dance.gan.common.report import PAGE, PICTURE, renew_file
+from dance.gan.common.settings import BEST
 from dance.gan.common.trained import PROGRAM, export, export_parameters
 from dance.gan.fitting.history import HISTORY
 from dance.gan.loading import load_generator
 from dance.gan.styled import Generator
 from dance.gan.styled.pairs import PAIRS
-from dance.gan.styled.runs import DESCRIPTION, WEIGHTS, RunInfo, read_info, wrap_generator
+from dance.gan.styled.runs import DESCRIPTION, WEIGHTS, RunInfo, locate_run, read_info, wrap_generator
 from dance.gan.styled.variety import draw_row
 
-PICTURE = "samples.png"
-PAGE = "report.html"
 MAX_GRID_SIDE = 12  # in sites and in classes
 _COLUMNS = 12
 _PAIR_SAMPLES = 2
@@ -38,21 +36,6 @@ def check_owned(run: Path) -> None:
             raise ValueError(f"--out: a run would replace {paths[0]}; move it, or choose another folder")
 
 
-def renew_file(path: Path, data: bytes | None) -> None:
-    """Replaces or removes a run's picture or page. An edited one may show copies, and is kept in private."""
-    with explain_write_errors(path):
-        if is_edited(path):
-            is_best = path.parent.name == BEST and (path.parent.parent / DESCRIPTION).exists()
-            private_folder = (path.parent.parent if is_best else path.parent) / PRIVATE
-            private_folder.mkdir(0o700, exist_ok=True)
-            kept_path = shutil.move(path, locate_earlier(private_folder / path.name))
-            say(f"kept the earlier {path} as {kept_path}")
-        if data is None:
-            path.unlink(missing_ok=True)
-        else:
-            write_file(path, seal(data))
-
-
 def save_generator(folder: Path, net: Generator, info: RunInfo, step: int) -> None:
     """Writes a generator that is on the CPU, and a picture with a row of its samples for each site."""
     (folder / PROGRAM).unlink(missing_ok=True)  # that of a run which has since been continued
@@ -65,12 +48,12 @@ def save_generator(folder: Path, net: Generator, info: RunInfo, step: int) -> No
         labels = classes[torch.arange(_COLUMNS) * len(classes) // _COLUMNS]
         title = f"{site.name}: {', '.join(names)}" if names else site.name
         rows[title] = draw_row(net, info.find_site(site.name), labels).cpu()
-    renew_file(folder / PICTURE, rows_png(rows))
+    renew_file(folder / PICTURE, sheets_png(rows), locate_run(folder))
 
 
 def remove_samples(folder: Path) -> None:
     """Leaves only the weights, from which dance draws nothing if they copy training images."""
-    renew_file(folder / PICTURE, None)
+    renew_file(folder / PICTURE, None, locate_run(folder))
     (folder / PROGRAM).unlink(missing_ok=True)
 
 
@@ -97,4 +80,4 @@ def draw_class_grid(net: Generator, info: RunInfo) -> bytes:
         is_lacking = torch.tensor([name not in site.class_names for name in names])
         colour = torch.tensor(_FRAME_COLOUR)[:, None, None]
         rows[site.name] = torch.where(is_lacking[:, None, None, None] & is_frame, colour, images)
-    return rows_png(rows, names)
+    return sheets_png(rows, names=names)

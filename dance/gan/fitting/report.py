@@ -2,40 +2,36 @@
 
 from __future__ import annotations
 
-import base64
 import json
-import math
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from statistics import median
 
-from dance.base import charts
 from dance.base.files import write_file
 from dance.base.outbox import note_sent
 from dance.base.transcript import say
 from dance.base.write_text import quote_for_shell
 from dance.distributed.members import Members
 from dance.gan.attached import AttachedGan
-from dance.gan.common.page import assign_css_classes, load_template
+from dance.gan.common.report import PAGE, PICTURE, Page
 from dance.gan.common.settings import BEST
 from dance.gan.fitting.failures import Failures, find_failures
 from dance.gan.fitting.findings import Findings
 from dance.gan.fitting.history import HISTORY, History, is_sound
 from dance.gan.fitting.known_copies import describe_class_copies, describe_copies, has_copies
-from dance.gan.fitting.outputs import (
-    MAX_GRID_SIDE,
-    PAGE,
-    PICTURE,
-    draw_class_grid,
-    remove_samples,
-    renew_file,
+from dance.gan.fitting.outputs import draw_class_grid, remove_samples
+from dance.gan.fitting.sections import (
+    list_finding_sections,
+    list_picture_sections,
+    list_score_sections,
+    make_traffic_section,
 )
 from dance.gan.fitting.status import MIN_STEP_SHARE
 from dance.gan.scores.at_sites.table import Scores, SiteScores
 from dance.gan.styled import Generator
-from dance.gan.styled.crossing import describe_unlinked_sites, list_lacking_classes
+from dance.gan.styled.crossing import list_lacking_classes
 from dance.gan.styled.runs import RunInfo, SiteInfo
 
 _FULL_STEPS = 4000  # shorter runs give a first look
@@ -72,10 +68,14 @@ class Traffic:
         return {}
 
 
+def _is_rough(site: SiteInfo) -> bool:
+    return 0 < (site.num_scored or 0) < _MIN_SCORED_IMAGES
+
+
 def format_scores(site: SiteInfo, scores: SiteScores) -> str:
     name = site.name if site.holds_out else f"{site.name}, against its training images"
     text = f"  {name}: " + ", ".join(f"{column} {cell}" for column, cell in scores.format_cells().items())
-    if 0 < (site.num_scored or 0) < _MIN_SCORED_IMAGES:
+    if _is_rough(site):
         text += f"; rough, from only {site.num_scored} images"
     return text + ("; warning: samples copy its training images" if has_copies(scores) else "")
 
@@ -157,31 +157,36 @@ class Report:
             remove_samples(self._folder / BEST)
         if self.has_copies(latest.step):
             remove_samples(self._folder)
-        picture_path = self._folder / PICTURE
-        picture = picture_path.read_bytes() if picture_path.exists() else b""
-        page = load_template(Path(__file__).with_name("report.html.jinja")).render(
-            stored,
-            title=f"dance fit: {self._folder.resolve().name}",
-            lead=f"A generator of {self._info.image_size} pixels after {latest.step:,} steps.",
-            sites=self._info.sites,
-            latest=latest,
-            findings=findings,
-            class_copies=describe_class_copies(findings.class_copies),
-            failures=self.failures.describe(Path(self._folder.resolve().name)),
-            flaws=self._list_flaws(latest, step_shares),
-            rough_sites=[
-                site for site in self._info.sites if 0 < (site.num_scored or 0) < _MIN_SCORED_IMAGES
-            ],
-            copied=[self._names[rank] for rank, row in latest.sites.items() if has_copies(row)],
-            step_shares=step_shares,
-            colours=assign_css_classes(self._names.values()),
-            picture=base64.b64encode(picture).decode(),
-            class_grid=base64.b64encode(self._class_grid).decode(),
-            max_grid_side=MAX_GRID_SIDE,
-            unlinked_sites=describe_unlinked_sites(self._info.sites),
-            draw_chart=self._draw_chart,
-        )
-        renew_file(self._folder / PAGE, page.encode())
+        sections = [
+            *list_picture_sections(self._folder / PICTURE, self._class_grid, self._info),
+            *list_score_sections(self.history, self._info),
+            *list_finding_sections(findings),
+            make_traffic_section(counts, step_shares),
+        ]
+        warnings = [f"{text}." for text in self._list_flaws(latest, step_shares)]
+        if sizes := [f"{site.name} has {site.num_scored}" for site in filter(_is_rough, self._info.sites)]:
+            problem = "Some scores rest on too few held-out images, and their coverage is too kind"
+            warnings.append(f"{problem}: {', '.join(sizes)}.")
+        Page(
+            f"dance fit: {self._folder.resolve().name}",
+            f"A generator of {self._info.image_size} pixels after {latest.step:,} steps.",
+            sections,
+            self._list_failures(latest, findings),
+            warnings,
+            list(self._names.values()),
+        ).write(self._folder)
+
+    def _list_failures(self, scores: Scores, findings: Findings) -> list[str]:
+        run_name = Path(self._folder.resolve().name)  # The page may be shared, so it has no path.
+        texts = [f"This generator has failed: {text}" for text in self.failures.describe(run_name)]
+        texts += [
+            f"Samples copy training images of {self._names[rank]}. Do not publish this generator; train for "
+            "fewer steps, or on more images."
+            for rank, row in scores.sites.items()
+            if has_copies(row)
+        ]
+        remedy = "Train a new run without that class, or give it more images."
+        return texts + [f"{text}. {remedy}" for text in describe_class_copies(findings.class_copies)]
 
     def _list_flaws(self, scores: Scores, step_shares: Mapping[int, float]) -> list[str]:
         texts = []
@@ -204,17 +209,3 @@ class Report:
                     f"score is {row.colour:.2f}, and real images have about 0.01; {remedy}"
                 )
         return texts
-
-    def _draw_chart(self, score: str, title: str) -> str:
-        curves = []
-        for rank, name in self._names.items():
-            points = []
-            for step, scores in sorted(self.history.scores.items()):
-                value = getattr(scores.sites.get(rank), score, None)
-                if value is not None and math.isfinite(value):
-                    error = getattr(scores.sites[rank], f"{score}_error", 0.0)
-                    points.append((step, value, value - error, value + error))
-            if points:
-                x, mean, low, high = zip(*points, strict=True)
-                curves.append(charts.Curve(label=name, x=x, mean=mean, low=low, high=high))
-        return charts.draw_curves(curves, list(self._names.values()), x_title="step", y_title=title)

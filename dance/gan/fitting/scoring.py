@@ -17,13 +17,13 @@ from torch.utils.data import DataLoader
 
 from dance.base.transcript import say
 from dance.gan.attached import AttachedGan
+from dance.gan.common.report import PAGE
 from dance.gan.fitting.annotating import Annotations, Annotator, annotate_at_hub, annotate_at_site
 from dance.gan.fitting.class_copies import CopyTest, add_copies, draw_thumbnails, read_copies
 from dance.gan.fitting.config import FitConfig
 from dance.gan.fitting.failures import Failures
 from dance.gan.fitting.findings import Findings
 from dance.gan.fitting.known_copies import describe_class_copies
-from dance.gan.fitting.outputs import PAGE
 from dance.gan.fitting.questions import Respondent
 from dance.gan.fitting.report import Report, Traffic, format_scores
 from dance.gan.fitting.site import Site

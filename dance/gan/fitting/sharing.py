@@ -19,12 +19,13 @@ from dance.base.transcript import say
 from dance.base.write_text import quote_for_shell
 from dance.errors import DanceError
 from dance.gan.attached import AttachedGan
+from dance.gan.common.report import PAGE
 from dance.gan.common.settings import BEST
 from dance.gan.fitting.annotating import MAX_MASK_CLASSES
 from dance.gan.fitting.consents import Consents
 from dance.gan.fitting.history import History
 from dance.gan.fitting.known_copies import describe_copies
-from dance.gan.fitting.outputs import PAGE, check_owned, export_generator, remove_samples, save_generator
+from dance.gan.fitting.outputs import check_owned, export_generator, remove_samples, save_generator
 from dance.gan.fitting.questions import Respondent
 from dance.gan.fitting.report import Report, Traffic
 from dance.gan.fitting.site import Site

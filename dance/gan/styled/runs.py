@@ -19,6 +19,7 @@ from dance.base.read_text import read_text
 from dance.data.common.reading import reading
 from dance.data.sites.layout import Layout
 from dance.errors import DanceError
+from dance.gan.common.settings import BEST
 from dance.gan.common.stored import read_stored
 from dance.gan.common.trained import ClassLearner, TrainedGenerator
 from dance.gan.styled.generator import Generator
@@ -145,6 +146,11 @@ def read_info(folder: Path) -> RunInfo | None:
                 layout = Layout(**stored["layout"]) if stored.get("layout") else info.layout
                 return replace(info, folders=stored["folders"], layout=layout)
         return info
+
+
+def locate_run(folder: Path) -> Path:
+    """Returns the run whose `best` this folder is, or else the folder itself."""
+    return folder.parent if folder.name == BEST and (folder.parent / DESCRIPTION).exists() else folder
 
 
 def write_folders(folder: Path, info: RunInfo) -> None:

@@ -15,8 +15,8 @@ from dance.cli import main
 from dance.data import ImageData, load
 from dance.gan import RunConfig, load_generator
 from dance.gan.builtin.output import collapse
+from dance.gan.builtin.output.files import read_metrics
 from dance.gan.builtin.output.finished import FinishedGenerator
-from dance.gan.builtin.output.report import read_metrics
 from dance.gan.builtin.run import train
 from dance.gan.scores import classifier
 

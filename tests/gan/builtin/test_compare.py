@@ -255,8 +255,7 @@ def test_the_report_is_whole_and_needs_no_network(compared: Path) -> None:
     page.feed(text)
     assert page.open == []
     kinds = Counter(address.partition(";base64,")[0] for address in page.addresses)
-    assert kinds.keys() == {"data:image/png", "data:image/svg+xml"}
-    assert kinds["data:image/png"] == 3  # the chart, and the samples of each method
+    assert kinds == {"data:image/png": 3}  # the chart, and the samples of each method
     assert not re.search(r"url\(|@import|https?://", text)
     for word in ("MD <&> GAN", "FID by bytes and by time", "dance compare"):
         assert word in page.text

@@ -10,8 +10,8 @@ import torch
 from torch import Tensor, nn
 
 from dance.data import ImageData
-from dance.gan.builtin.output.folder import STEPS, interpolate, real_images
-from dance.gan.common.pictures import beside_png, column_names, columns_for
+from dance.gan.builtin.output.pictures import STEPS, interpolate, real_images
+from dance.gan.common.pictures import column_names, columns_for, sheets_png
 
 Image = pytest.importorskip("PIL.Image")
 
@@ -58,7 +58,8 @@ def test_real_images_have_the_classes_of_the_generated() -> None:
 def test_generated_stand_left_of_real(channels: int) -> None:
     black, white = torch.full((16, channels, 60, 60), -1.0), torch.full((16, channels, 60, 60), 1.0)
     for real in (white, None):
-        picture = np.asarray(Image.open(io.BytesIO(beside_png(black, real, "after round 3", 4))).convert("L"))
+        sheets = {"after round 3": black} | ({} if real is None else {"real": real})
+        picture = np.asarray(Image.open(io.BytesIO(sheets_png(sheets, 4))).convert("L"))
         sheet = 4 * 64 + 4
         assert picture.shape == (sheet + 26, sheet if real is None else 2 * sheet + 26)
         assert picture[26 + 30, 30] == 0
@@ -76,7 +77,7 @@ def test_columns_hold_one_class_each_and_bear_its_name(classes: int) -> None:
     images = torch.linspace(-0.9, 0.9, max(1, classes))[torch.arange(3 * columns) % max(1, classes)]
     images = images.view(-1, 1, 1, 1).expand(-1, 1, 56, 20)
     picture = np.asarray(
-        Image.open(io.BytesIO(beside_png(images, images, "a long title " * 9, columns, above)))
+        Image.open(io.BytesIO(sheets_png({"a long title " * 9: images, "real": images}, columns, above)))
     )
     top = 26 + (18 if above else 0)
     if above:

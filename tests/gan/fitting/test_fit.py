@@ -89,11 +89,9 @@ def test_the_page_has_all_sites_as_text_and_only_generated_pictures(run):
     assert MARKUP not in page
     assert "&lt;b&gt;red &amp; 1" in page
     assert "against its training images" in page
-    assert (
-        page.count("data:image/png")
-        == page.count("generated images for") + page.count("generated images of")
-        == 2
-    )
+    assert page.count("data:image/png") == 3
+    assert [text.split()[-1] for text in re.findall('<img alt="([^"]*)"', page)] == ["site", "site", "step"]
+    assert page.count('alt="a row of generated images') == page.count('alt="generated images of each') == 1
     stored = json.loads((run / "scores.json").read_text())
     assert list(stored["scores"]["60"]) == [MARKUP, "scans"]
     assert all(counts["bytes_sent"] > 0 for counts in stored["traffic"].values())

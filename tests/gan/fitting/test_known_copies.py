@@ -84,7 +84,7 @@ def test_the_run_keeps_no_picture_and_its_best_generator_is_an_earlier_one():
             save_generator(RUN / "best", net, INFO, step)
         report.write(traffic, {}, Findings())
         assert (RUN / "samples.png").exists() == (row is SOUND)
-        assert ("image/png" in (RUN / "report.html").read_text()) == (row is SOUND)
+        assert ("generated images" in (RUN / "report.html").read_text()) == (row is SOUND)
     with pytest.raises(ValueError, match="take run/best"):
         load_generator(RUN)
     assert load_generator(RUN / "best").round == 400

@@ -191,7 +191,7 @@ def test_a_node_trains_on_images_of_the_size_that_it_summed_up(
     said = capsys.readouterr().out.splitlines()
     read_files = [line for line in said if "6 images, 6 x 6 grey, without classes; left out: 1 .mp4" in line]
     assert [line[:3] for line in read_files] == ["a: ", "b: ", "b: "]
-    assert any(line.startswith("b round 1/1") for line in said)
+    assert any(line.startswith("b: round 1/1") for line in said)
     assert load_generator(tmp_path / "b.run").image_shape == (1, 6, 6)
     text = by_hand.show(tmp_path / "b.generator")
     assert "6 x 6 grey; it represents 50.0% of all" in text

@@ -24,8 +24,8 @@ from dance.data import load
 from dance.errors import DanceError
 from dance.gan import RunConfig, by_hand, load_generator
 from dance.gan.builtin import run as run_module
+from dance.gan.builtin.output import files as run_files
 from dance.gan.builtin.output import folder as run_folder
-from dance.gan.builtin.output import report
 from dance.gan.builtin.run import train
 from dance.gan.one_shot.private.account import Account, set_limit
 from dance.gan.one_shot.private.node import Node
@@ -213,7 +213,7 @@ def test_a_limit_refuses_runs_without_noise_also_resumed_ones() -> None:
 def test_what_fails_without_an_image_spends_nothing(fault: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     if isinstance(fault, str):
         monkeypatch.setitem(sys.modules, fault, None)
-        monkeypatch.setattr(report, "find_spec", lambda name: None if name == fault else True)
+        monkeypatch.setattr(run_files, "find_spec", lambda name: None if name == fault else True)
     with pytest.raises((DanceError, ImportError, TypeError, ValueError)):
         train(replace(CONFIG, secure_sums=True, **({} if isinstance(fault, str) else fault)))
     assert runs() == [0, 0, 0]

@@ -4,17 +4,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 import numpy as np
 
-from dance.base import charts
-from dance.base.write_text import escape_invisible
+from dance.base.charts import Curve
 from dance.gan.builtin.compare.folder import Finished
-from dance.gan.common.pictures import figure_png
-
-if TYPE_CHECKING:
-    from matplotlib.figure import Figure
+from dance.gan.common.curves import Chart, draw_charts
 
 Cost = Literal["bytes", "time"]
 COSTS: dict[Cost, str] = {"bytes": "MB that a site has sent and received", "time": "seconds"}
@@ -28,7 +24,7 @@ def _list_points(run: Finished, cost: Cost) -> list[tuple[float, float]]:
     return sorted({line[key] / unit: line["fid"] for line in lines}.items())
 
 
-def average_seeds(label: str, runs: Sequence[Finished], cost: Cost) -> charts.Curve | None:
+def average_seeds(label: str, runs: Sequence[Finished], cost: Cost) -> Curve | None:
     """Returns the curve over the costs that the seeds share, or else one point, the mean of their last."""
     seeds = [np.array(points).T for run in runs if (points := _list_points(run, cost))]
     if not seeds:
@@ -42,10 +38,10 @@ def average_seeds(label: str, runs: Sequence[Finished], cost: Cost) -> charts.Cu
         grid = np.mean([x[-1:] for x, _ in seeds], 0)
         fids = np.array([y[-1:] for _, y in seeds])
     mean, low, high = tuple(fids.mean(0)), tuple(fids.min(0)), tuple(fids.max(0))
-    return charts.Curve(label=label, x=tuple(grid), mean=mean, low=low, high=high)
+    return Curve(label=label, x=tuple(grid), mean=mean, low=low, high=high)
 
 
-def measure_cost_ratio(curve: charts.Curve, rival: charts.Curve) -> float:
+def measure_cost_ratio(curve: Curve, rival: Curve) -> float:
     """Returns what ``curve`` has spent when it reaches the rival's best FID, divided by what that has."""
     target, rival_cost = min(zip(rival.mean, rival.x, strict=True))
     for index, fid in enumerate(curve.mean):
@@ -59,14 +55,8 @@ def measure_cost_ratio(curve: charts.Curve, rival: charts.Curve) -> float:
 
 def draw_picture(methods: Mapping[str, Sequence[Finished]]) -> bytes:
     """Returns a PNG file with a chart for each cost."""
-
-    def plot(figure: Figure) -> None:
-        for axes, (cost, title) in zip(figure.subplots(1, 2, sharey=True), COSTS.items(), strict=True):
-            curves = [curve for label, runs in methods.items() if (curve := average_seeds(label, runs, cost))]
-            charts.plot_curves(curves, list(methods), title, "FID (lower is better)", axes)
-        axes.set_xscale("linear")
-        axes.set_xlim(left=0)
-        labels = [escape_invisible(curve.label)[:40] for curve in curves]
-        figure.legend(axes.lines, labels, loc="outside upper center", ncols=5, frameon=False)
-
-    return figure_png(plot, 10, 4.2)
+    charts = []
+    for cost, title in COSTS.items():
+        curves = [curve for label, runs in methods.items() if (curve := average_seeds(label, runs, cost))]
+        charts.append(Chart(title, "FID (lower is better)", curves, is_linear=cost == "time"))
+    return draw_charts(charts, list(methods))

@@ -13,7 +13,7 @@ from dance.errors import DanceError
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.data_paths import reveal_data
 from dance.gan.builtin.config.settings import OUTPUT_AND_BUDGET_FIELDS
-from dance.gan.builtin.output.report import read_metrics
+from dance.gan.builtin.output.files import read_metrics
 
 DIVERGED_FILE = "diverged.json"  # equal settings would end in NaN again
 

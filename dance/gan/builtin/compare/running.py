@@ -24,7 +24,7 @@ from dance.errors import DanceError, NonFiniteError
 from dance.gan.builtin.compare.folder import DIVERGED_FILE, find_state, measure_progress
 from dance.gan.builtin.config import AUTO, RunConfig
 from dance.gan.builtin.config.named_settings import setting_types
-from dance.gan.builtin.output.report import read_metrics
+from dance.gan.builtin.output.files import read_metrics
 from dance.gan.common.ranks import import_modules, launch_ranks
 from dance.gan.common.settings import PRIVATE
 

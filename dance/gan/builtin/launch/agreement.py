@@ -18,7 +18,7 @@ from dance.gan.builtin.data.label_history import hash_labels
 from dance.gan.builtin.launch.hub_settings import FILES, follow_hub
 from dance.gan.builtin.meeting import Plan, SharedError, find_differing_node
 from dance.gan.builtin.models.custom import is_process_local
-from dance.gan.builtin.output.report import copy_run
+from dance.gan.builtin.output.files import copy_run
 
 _PIXEL_TOLERANCE = 0.02  # the root mean square difference that rounding can explain
 

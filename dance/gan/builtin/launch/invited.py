@@ -22,7 +22,7 @@ from dance.gan.builtin.config import AUTO, RunConfig
 from dance.gan.builtin.config.named_settings import list_given, list_settings
 from dance.gan.builtin.config.validation import validate
 from dance.gan.builtin.launch.hub_settings import follow_hub
-from dance.gan.builtin.output.report import SITES
+from dance.gan.builtin.output.files import SITES
 from dance.gan.common.ranks import MAX_RESTARTS
 from dance.gan.common.settings import refusal
 from dance.sites.invitation import HUB, Invitation

@@ -17,7 +17,7 @@ from dance.gan.builtin.config.settings import OUTPUT_AND_BUDGET_FIELDS
 from dance.gan.builtin.data.node_data import is_one_node
 from dance.gan.builtin.migration import migrate_run
 from dance.gan.builtin.output import checkpoint
-from dance.gan.builtin.output.report import copy_run
+from dance.gan.builtin.output.files import copy_run
 from dance.gan.builtin.process import say
 from dance.gan.builtin.session import Session
 from dance.gan.common.stored import Stored

@@ -1,4 +1,4 @@
-"""Detects a generator that has collapsed, and keeps the best one of a run in RUN/best.
+"""Detects a generator that has collapsed, and the best one, which a run keeps in RUN/best.
 
 The "fid_real" of a line is the FID of real images, the best to expect.
 """
@@ -61,17 +61,12 @@ def _comparable_lines(line: Line, history: Sequence[Line]) -> list[Line]:
     return lines
 
 
-def keep(run: Path, state: Mapping[str, Tensor], meta: Mapping[str, Any], rounds_done: int) -> None:
-    """Replaces the generator in RUN/best, which `load_generator` reads as it does a checkpoint."""
-    checkpoint.save(run / BEST, state, meta, round=rounds_done, keep=1)
-
-
 def remedy(run: Path) -> str:
     """Returns what to do about a collapsed run."""
     advice = "train again with lower learning rates"
-    best_folder = checkpoint.latest(run / BEST, 0)
+    best_folder = checkpoint.latest(run / BEST)
     if best_folder is None:
         return advice
     description = f"the best generator, of round {checkpoint.round_of(best_folder)}"
-    config = checkpoint.config_of(best_folder, checkpoint.load(best_folder, 0))
+    config = checkpoint.config_of(best_folder, checkpoint.load(best_folder))
     return f"{sample_command(run / BEST, config)} uses {description}; or {advice}"

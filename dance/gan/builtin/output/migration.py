@@ -17,6 +17,10 @@ from dance.gan.common.stored import Stored
 # Marks checkpoints and offline files that take `Choice.make_relative`; earlier ones sample as they did.
 RELATIVE = "relative_choice"
 
+EVALUATION = "evaluation.json"  # the scores by DINOv2, which a run could end with
+RETIRED_FILES = ("tensorboard", EVALUATION)
+
+_WITH_REAL_IMAGES = ("latest.png", "real.png", "pictures", "tensorboard")
 _LARGEST_SIDE = 1024  # of images whose size a checkpoint does not tell
 
 
@@ -59,6 +63,12 @@ def migrate_meta(saved: dict[str, Any], round_folder: Path) -> dict[str, Any]:
     if settings.get("conditional") and not meta["images"]["class_names"]:
         meta["images"]["class_names"] = [str(label) for label in range(settings["num_classes"])]
     return meta
+
+
+def list_real_pictures(run: Path) -> dict[Path, list[Path]]:
+    """Returns what shows real images in a run without `private`, by folder, also in those set aside."""
+    folders = [folder for folder in (run, *run.glob("previous-*")) if (folder / "config.json").exists()]
+    return {folder: [folder / name for name in _WITH_REAL_IMAGES] for folder in folders}
 
 
 def infer_shape(config: RunConfig, numel: int, folder: Path) -> tuple[int, ...]:

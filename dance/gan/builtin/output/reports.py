@@ -16,7 +16,6 @@ from dance.base.progress import Progress
 from dance.data.common.images import format_shape
 from dance.errors import DanceError, NonFiniteError
 from dance.gan.builtin.config import HUB, RunConfig
-from dance.gan.builtin.config.data_paths import hide_data
 from dance.gan.builtin.data.node_data import RunData, describe_images
 from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.output.commands import resume_command
@@ -24,7 +23,7 @@ from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.builtin.output.folder import RunFolder
 from dance.gan.builtin.output.following import OnEvaluation
 from dance.gan.builtin.output.migration import RELATIVE
-from dance.gan.builtin.output.progress import describe_metrics
+from dance.gan.builtin.output.report import describe_metrics
 from dance.gan.builtin.output.rows import Row, is_spent, make_line, write_sent
 from dance.gan.builtin.output.usage import Usage
 from dance.gan.builtin.process import say
@@ -315,17 +314,13 @@ class Output(ExitStack):
     def store(self, tensors: Mapping[str, Tensor], rounds_done: int, meta: Mapping[str, Any]) -> None:
         """Writes checkpoints/round-N, which `load_generator` reads."""
         run_meta = {
-            "config": hide_data(self._config.to_json(), self._config.folder),
-            "images": self._images,
             "session": self._run_id,
             "job": os.environ.get("TORCHELASTIC_RUN_ID"),
             "seconds": self.seconds,
             "rows": list(self._rows.values()),
         }
-        folder = self._config.folder / "checkpoints"
-        write = partial(checkpoint.save, folder, tensors, {**run_meta, **meta}, round=rounds_done)
-        with self._stop.saving():
-            self._saver.save(write, rounds_done)
+        write = partial(self._folder.store, "checkpoints", tensors, rounds_done, {**run_meta, **meta})
+        self._saver.save(write, rounds_done)
 
     def note_rows(self, rows: Sequence[Row]) -> None:
         self._rows |= {row["node"]: row for row in rows}
@@ -334,4 +329,7 @@ class Output(ExitStack):
         line = self._folder.last_line
         if self._config.simulate and self._config.links is None:  # Links without a limit have no rate.
             line = {**line, "link_rate_mbps": {}}
-        say(f"{self._title} round {line['round']}/{self._config.rounds}  {describe_metrics(line)}")
+        assert self._progress is not None
+        self._progress.done = line["round"]
+        position = self._progress.describe(f"round {line['round']}/{self._config.rounds}")
+        say(f"{position}; {describe_metrics(line)}")

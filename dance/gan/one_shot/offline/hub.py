@@ -23,7 +23,6 @@ from dance.errors import DanceError
 from dance.gan.builtin.config.defaults import with_model_defaults
 from dance.gan.builtin.config.settings import OFFLINE_PLAN_FIELDS
 from dance.gan.builtin.data.node_data import make_image_fit
-from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.builtin.output.folder import RunFolder
 from dance.gan.builtin.output.migration import RELATIVE
@@ -254,9 +253,9 @@ def _write_run_folder(
         )
         with stop.saving():
             folder.continue_after(config.rounds)
-            meta = {"algorithm": {}, "config": config.to_json(), "images": image_info, "seconds": 0.0}
-            state = mixture.generator.tensors
-            checkpoint.save(out / "checkpoints", state, meta, round=config.rounds)
+            folder.store(
+                "checkpoints", mixture.generator.tensors, config.rounds, {"algorithm": {}, "seconds": 0.0}
+            )
             _copy_inputs(inputs, out / "checkpoints")
         metrics = make_line(traffic_rows, config, config.rounds, 0.0)
         folder.end(mixture.generator, metrics, outcome)
