@@ -99,20 +99,20 @@ def _write_one_file(
     generator: TrainedGenerator, blocks: _Blocks, out: Path, progress: Callable[[int], None]
 ) -> None:
     """Collects the images, and writes them as one picture or one .npz."""
-    tensors = []
-    arrays = []
+    parts = []
     all_labels: list[int] = []
     for images, labels in blocks:
         if out.suffix == ".png":
-            tensors.append(images.cpu())
+            parts.append(images.cpu().float().numpy())
         else:
-            arrays.append(to_pixel_values(images, generator.value_range))
+            parts.append(to_pixel_values(images, generator.value_range))
         all_labels += _list_labels(images, labels)
         progress(len(all_labels))
-    if tensors:
-        write_file(out, _encode_grid(torch.cat(tensors), all_labels, generator.class_names))
+    pixels = np.concatenate(parts)
+    if out.suffix == ".png":
+        write_file(out, _encode_grid(torch.from_numpy(pixels), all_labels, generator.class_names))
     else:
-        write_file(out, _encode_npz(arrays, all_labels, generator.class_names))
+        write_arrays(out, {"images": pixels}, all_labels, generator.class_names)
 
 
 def _list_labels(images: torch.Tensor, labels: torch.Tensor | None) -> list[int]:
@@ -201,11 +201,15 @@ def write_image(path: Path, data: bytes) -> None:
     path.write_bytes(data)
 
 
-def _encode_npz(blocks: Sequence[NDArray[Any]], labels: Sequence[int], names: Sequence[str]) -> bytes:
-    arrays: dict[str, Any] = {"labels": np.array(labels), "class_names": np.array(names)} if names else {}
+def write_arrays(
+    out: Path, arrays: dict[str, Any], labels: Sequence[int | None], names: Sequence[str]
+) -> None:
+    """Writes an .npz file, with the labels if there are ``names`` of classes."""
+    if names:
+        arrays = {**arrays, "labels": labels, "class_names": names}
     buffer = io.BytesIO()
-    np.savez_compressed(buffer, images=np.concatenate(blocks), **arrays)
-    return buffer.getvalue()
+    np.savez_compressed(buffer, **arrays)
+    write_file(out, buffer.getvalue())
 
 
 def _encode_grid(images: torch.Tensor, labels: Sequence[int], names: Sequence[str]) -> bytes:

@@ -20,7 +20,7 @@ from dance.data.common.reading import reading
 if TYPE_CHECKING:
     from torch import Tensor
 
-_LENGTH_NBYTES = 8  # A file begins with the length of its header.
+_LENGTH_NBYTES = 8  # A file begins with the length of its header, which is a multiple of this.
 
 
 @dataclass(frozen=True)
@@ -43,7 +43,11 @@ def write_stored(path: Path, tensors: Mapping[str, Tensor], meta: Mapping[str, A
     # A copy each: safetensors refuses tensors that share memory, which views of one flat vector do.
     copies = {name: tensor.detach().cpu().clone().contiguous() for name, tensor in tensors.items()}
     texts = {key: json.dumps(value) for key, value in {**meta, "sha256": _hash_tensors(copies)}.items()}
-    write_file(path, save(copies, metadata={**texts, "check": json.dumps(_hash_texts(texts))}))
+    header, payload = _split(save(copies, metadata={**texts, "check": json.dumps(_hash_texts(texts))}))
+    # The library shuffles the metadata, but equal content should give equal bytes.
+    text = json.dumps(header, sort_keys=True, separators=(",", ":")).encode()
+    text += b" " * (-len(text) % _LENGTH_NBYTES)
+    write_file(path, len(text).to_bytes(_LENGTH_NBYTES, "little") + text + payload)
 
 
 def read_stored(path: Path, remedy: str, *, needs_check: bool = False) -> Stored:
@@ -53,8 +57,8 @@ def read_stored(path: Path, remedy: str, *, needs_check: bool = False) -> Stored
     with reading(path, remedy):
         data = path.read_bytes()  # once, since a run may replace the file meanwhile
         tensors = load(data)
-        header_nbytes = int.from_bytes(data[:_LENGTH_NBYTES], "little")
-        texts = json.loads(data[_LENGTH_NBYTES : _LENGTH_NBYTES + header_nbytes])["__metadata__"]
+        header, _ = _split(data)
+        texts = header["__metadata__"]
         check = _parse(texts.pop("check", "null"))
         if (check is not None or needs_check) and check != _hash_texts(texts):
             raise ValueError("its description is not the one that was written")
@@ -62,6 +66,12 @@ def read_stored(path: Path, remedy: str, *, needs_check: bool = False) -> Stored
         if meta.pop("sha256", None) not in (None, _hash_tensors(tensors)):
             raise ValueError("its tensors are not those that were written")
     return Stored(tensors, meta)
+
+
+def _split(data: bytes) -> tuple[dict[str, Any], memoryview]:
+    """Returns the header of a file, and the bytes of its tensors."""
+    end = _LENGTH_NBYTES + int.from_bytes(data[:_LENGTH_NBYTES], "little")
+    return json.loads(data[_LENGTH_NBYTES:end]), memoryview(data)[end:]
 
 
 def _parse(text: str) -> Any:

@@ -9,12 +9,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 from PIL import Image
 
 from dance.base.files import write_file
 from dance.gan.common.trained import TrainedGenerator
-from dance.gan.sampling import encode_image, to_pixel_values, write_image
+from dance.gan.sampling import encode_image, to_pixel_values, write_arrays, write_image
 from dance.gan.styled.pairs import PairBlock, Pairs
 
 
@@ -54,7 +53,8 @@ def write_pairs(
         progress(len(cases))
     if out.suffix == ".npz":
         arrays = {"images": images, "masks": masks, "mask_names": pairs.class_names}
-        _write_arrays(out, arrays, cases, generator.class_names)
+        arrays["sites"] = [case.site for case in cases]
+        write_arrays(out, arrays, [case.label for case in cases], generator.class_names)
     else:
         _write_tables(out, generator, pairs.class_names, cases, suffix)
     return cases
@@ -64,15 +64,6 @@ def _encode_mask(mask: Any, suffix: str) -> bytes:
     buffer = io.BytesIO()
     Image.fromarray(mask).save(buffer, Image.registered_extensions()[suffix])
     return buffer.getvalue()
-
-
-def _write_arrays(out: Path, arrays: dict[str, Any], cases: list[Case], class_names: Sequence[str]) -> None:
-    arrays = arrays | {"sites": [case.site for case in cases]}
-    if class_names:
-        arrays |= {"labels": [case.label for case in cases], "class_names": class_names}
-    buffer = io.BytesIO()
-    np.savez_compressed(buffer, **arrays)
-    write_file(out, buffer.getvalue())
 
 
 def _write_tables(

@@ -68,6 +68,10 @@ def test_bits_survive(tmp_path: Path, form: str) -> None:
         assert same.contiguous().numpy().tobytes() == tensor.contiguous().numpy().tobytes()
 
 
+def test_equal_content_gives_equal_bytes(tmp_path: Path) -> None:
+    assert len({(save(tmp_path, 5) / "finished.safetensors").read_bytes() for _ in range(4)}) == 1
+
+
 def test_a_new_generator_precedes_the_files_of_an_earlier_release(tmp_path: Path) -> None:
     path = save(tmp_path, 10, "0.13")
     checkpoint.save(tmp_path, {"new": torch.ones(1)}, {}, round=10)

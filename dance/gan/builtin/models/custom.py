@@ -75,13 +75,6 @@ def is_process_local(name: str | None) -> bool:
     return name is not None and name.startswith(_LOCAL_PREFIX)
 
 
-def is_known(name: str | None) -> bool:
-    """Returns False for a network that was given from Python to another process, or to an earlier call."""
-    if name is None or not is_process_local(name):
-        return True
-    return _local_factories.get(name) is not None
-
-
 def describe_model(name: str | None, role: str) -> str:
     """Returns the phrase by which messages refer to a custom network, such as "the generator nets:G"."""
     return f"the {role}" if is_process_local(name) else f"the {role} {name}"
@@ -89,13 +82,13 @@ def describe_model(name: str | None, role: str) -> str:
 
 def factory_named(name: str) -> Factory:
     """Returns the function of that name. Raises ValueError that names what is missing, and the remedy."""
-    if not is_known(name):
+    factory = _local_factories.get(name) if is_process_local(name) else _try_import(name)
+    if factory is None and is_process_local(name):
         role = name.removeprefix(_LOCAL_PREFIX)
         raise ValueError(
-            f"the run's {role} was given from Python; give it again, as "
-            f"dance.gan.run(RunConfig(resume=...), models=Models({role}=...))"
+            f"the run's {role} was given from Python; give it again to dance.gan.run or load_generator(), as "
+            f"models=Models({role}=...). To sample without it, use the run's generator.pt2"
         )
-    factory = _local_factories[name] if is_process_local(name) else _try_import(name)
     if factory is None:
         raise ValueError(
             f"model {name!r}: cannot import that; name a function as module:function, in a module that "

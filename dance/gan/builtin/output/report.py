@@ -73,7 +73,7 @@ def write_report(run: Path, summary: Line, lines: Sequence[Line]) -> None:
         sections.append(Section("Scores over time", pictures={"at each evaluation": run / "curves.png"}))
     lead = f"The generator of {label} after round {summary['rounds']:,}."
     warnings = list(list_remarks(label, summary["seed"], summary))
-    Page(f"dance train: {run.resolve().name}", lead, sections, warnings=warnings).write(run)
+    Page("dance train", lead, sections, warnings=warnings).write(run)
 
 
 def list_points(lines: Sequence[Line]) -> Iterator[Point]:

@@ -15,7 +15,7 @@ from torch import nn
 from dance.errors import DanceError
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.models import Models
-from dance.gan.builtin.models.custom import is_known, registered
+from dance.gan.builtin.models.custom import registered
 from dance.gan.builtin.models.from_noise import Choice
 from dance.gan.builtin.models.mixture import Mixture
 from dance.gan.builtin.output import checkpoint
@@ -45,7 +45,6 @@ def load_trained(
     custom_generator = None if models is None else models.generator
     with registered(custom_generator, "generator") as custom_name:
         config = dataclasses.replace(config, generator=custom_name or config.generator)
-        _check_network_is_known(config, folder)
         shape = image_shape or image_meta["shape"]
         if not shape:
             shape = infer_shape(config, state.tensors["w"].numel(), folder)
@@ -58,19 +57,6 @@ def load_trained(
     return TrainedGenerator(
         module, shape, class_names=class_names, value_range=value_range, round=state.round
     )
-
-
-def _check_network_is_known(config: RunConfig, folder: Path) -> None:
-    """Raises ValueError if the run's generator was a Python object that this process was not given."""
-    if is_known(config.generator):
-        return
-    message = (
-        f"the generator of {folder} was given from Python; give it again, as "
-        f"dance.gan.load_generator({str(folder)!r}, models=Models(generator=...))"
-    )
-    if (folder / PROGRAM).exists():
-        message += f", or use {folder / PROGRAM}"
-    raise ValueError(message)
 
 
 def _support_truncation(module: nn.Module, config: RunConfig) -> None:
