@@ -14,7 +14,7 @@ Rank 0 is the hub, and rank n + 1 has the folder of site n. **Begin with `traini
     scoring, questions        what the hub asks between epochs, and the limits of a site's answers
     class_copies, lessons     two of those questions; `annotating` asks for masks, and `findings` has answers
     disclosures, sent         what may leave a site, and its record of what has
-    progress, report          what the hub prints and writes
+    progress, report          what the hub prints and writes; `sections` has the parts of its page
     history, failures         the stored scores, and whether the run has failed
     known_copies              whether those scores have found training images, and the refusal to draw then
     outputs                   the generator's files and pictures
