@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.axis import Axis
+    from matplotlib.figure import Figure
 
 COLOURS = ("#2b87d1", "#e2661a", "#12a074", "#c7629f", "#c4920f", "#4fb6dc", "#8675e0", "#7d8590")
 _INK = "#7d8590"
@@ -76,12 +77,16 @@ def use_style() -> Iterator[None]:
 
 
 def render_svg(plot: Callable[[Axes], None], width: float, height: float) -> bytes:
-    """Returns what ``plot`` draws into a figure of this size in inches."""
+    """Returns what ``plot`` draws into the axes of a figure of this size in inches."""
+    return figure_svg(lambda figure: plot(figure.subplots()), width, height)
+
+
+def figure_svg(plot: Callable[[Figure], None], width: float, height: float) -> bytes:
     from matplotlib.figure import Figure
 
     svg = io.BytesIO()
     with use_style():
         figure = Figure((width, height), layout="constrained")
-        plot(figure.subplots())
+        plot(figure)
         figure.savefig(svg, format="svg", transparent=True)
     return svg.getvalue()

@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from dance.base.charts import Curve, plot_curves
+from dance.base.charts import Curve, figure_svg, plot_curves
 from dance.base.write_text import escape_invisible
 from dance.gan.common.pictures import figure_png
 
@@ -51,8 +51,11 @@ def list_charts(points: Iterable[Point], x_title: str) -> list[Chart]:
     return charts
 
 
-def draw_charts(charts: Sequence[Chart], names: Sequence[str] = ()) -> bytes:
-    """Returns a PNG file. With ``names``, all charts share colours and a legend; else each has its own."""
+def draw_charts(charts: Sequence[Chart], names: Sequence[str] = (), *, as_svg: bool = False) -> bytes:
+    """Returns a PNG or SVG file. Only the latter can show names in any script.
+
+    With ``names``, all charts share colours and a legend; else each has its own.
+    """
     labels = {name: escape_invisible(name)[:_MAX_LETTERS] for name in names}
     num_charts = max(1, len(charts))
     num_columns = max(1, _LETTERS_PER_CHART * num_charts // (7 + max(map(len, labels.values()), default=0)))
@@ -73,4 +76,5 @@ def draw_charts(charts: Sequence[Chart], names: Sequence[str] = ()) -> bytes:
             handles = list(lines.values())
             figure.legend(handles, texts, loc="outside upper center", ncols=num_columns, frameon=False)
 
-    return figure_png(plot, 4 * num_charts, 3.5 + 0.25 * math.ceil(len(names) / num_columns))
+    render = figure_svg if as_svg else figure_png
+    return render(plot, 4 * num_charts, 3.5 + 0.25 * math.ceil(len(names) / num_columns))

@@ -28,6 +28,7 @@ class Section:
     notes: Sequence[str] = ()
     table: Sequence[Sequence[str]] = ()  # The first row is the header.
     pictures: Mapping[str, Path | bytes] = field(default_factory=dict)  # PNG files, by their captions
+    chart: bytes = b""  # an SVG file
     code: str = ""
 
 

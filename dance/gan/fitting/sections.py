@@ -59,9 +59,9 @@ def list_score_sections(history: History, info: RunInfo) -> Iterator[Section]:
         yield Section("Scores", [_SCORES], [["site", *mean, ""], *rows, ["mean", *mean.values(), ""]])
     if history.best_step is not None:
         names = [site.name for site in info.sites]
-        chart = draw_charts(list_charts(_list_points(history, names), "step"), names)
+        chart = draw_charts(list_charts(_list_points(history, names), "step"), names, as_svg=True)
         note = f"The folder “best” has the generator of step {history.best_step}, with the lowest mean KID."
-        yield Section("Scores over time", [note], pictures={"each site's scores by step": chart})
+        yield Section("Scores over time", [note], chart=chart)
 
 
 def _list_points(history: History, names: list[str]) -> Iterator[Point]:

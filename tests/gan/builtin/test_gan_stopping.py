@@ -22,6 +22,7 @@ from dance.errors import DanceError, NonFiniteError
 from dance.gan import RunConfig, run
 from dance.gan.attached.saving.checkpoint_files import CheckpointFiles
 from dance.gan.builtin.output import checkpoint
+from dance.gan.builtin.output.folder import RunFolder
 from dance.gan.builtin.output.reports import Output
 from dance.gan.builtin.run import train
 from dance.gan.scores.scorer import Evaluation, Scorer
@@ -139,6 +140,19 @@ def test_an_evaluation_that_fails_ends_no_run(tmp_path: Path, monkeypatch: pytes
     assert second["d_loss"] is not None
     assert result.fid == third["fid"] is not None
     assert "evaluation_error" not in {**first, **third, **result.summary}
+
+
+def test_a_failed_measurement_of_accuracy_keeps_the_best_generator(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fails(*_: object) -> None:
+        raise torch.linalg.LinAlgError("the input matrix is singular")
+
+    monkeypatch.setattr(RunFolder, "_add_accuracy", fails)
+    result = run(replace(TINY, out=str(tmp_path), rounds=3))
+    assert result.fid is not None
+    assert "singular" in result.summary["evaluation_error"]
+    assert any((tmp_path / "best").rglob("*.safetensors"))
 
 
 def test_a_diverged_run_keeps_its_last_good_checkpoint_and_names_the_remedy(tmp_path: Path) -> None:

@@ -1,5 +1,6 @@
 """`dance fit`, with random networks in place of the pretrained ones."""
 
+import base64
 import json
 import os
 import re
@@ -10,6 +11,7 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
+from xml.etree import ElementTree
 
 import numpy as np
 import pytest
@@ -89,8 +91,10 @@ def test_the_page_has_all_sites_as_text_and_only_generated_pictures(run):
     assert MARKUP not in page
     assert "&lt;b&gt;red &amp; 1" in page
     assert "against its training images" in page
-    assert page.count("data:image/png") == 3
-    assert [text.split()[-1] for text in re.findall('<img alt="([^"]*)"', page)] == ["site", "site", "step"]
+    assert page.count("data:image/png") == 2
+    [chart] = re.findall(r'data:image/svg\+xml;base64,([^"]*)', page)
+    assert MARKUP in ElementTree.fromstring(base64.b64decode(chart)).itertext()  # in the browser's fonts
+    assert [text.split()[-1] for text in re.findall('<img alt="([^"]*)"', page)] == ["site", "site", "time"]
     assert page.count('alt="a row of generated images') == page.count('alt="generated images of each') == 1
     stored = json.loads((run / "scores.json").read_text())
     assert list(stored["scores"]["60"]) == [MARKUP, "scans"]

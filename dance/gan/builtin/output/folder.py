@@ -106,7 +106,11 @@ class RunFolder:
                 samples = self._pictures.draw_latest(generator, rounds_done)
             self.last_line["variety"] = collapse.variety(samples)
             try:
-                self._add_scores(generator, final=final)
+                self._add_scores(generator)
+                self._check_collapse(generator, final=final)
+                if final and self._classifier is not None:
+                    with self._stop.allow_interruption():
+                        self._add_accuracy(self._classifier, generator)
             except KeyboardInterrupt:
                 return False
             except NonFiniteError:
@@ -114,8 +118,6 @@ class RunFolder:
             except Exception as error:
                 self.last_line["evaluation_error"] = cause = describe_error(error)
                 say(f"the evaluation after round {rounds_done} failed, the run continues: {cause}")
-            else:
-                self._check_collapse(generator, final=final)
         files.add_metrics(self._config.folder, self.last_line)
         self._evaluated_round = rounds_done
         if self.on_evaluation is not None:
@@ -184,7 +186,7 @@ class RunFolder:
             except DanceError as error:  # a full disk
                 say(f"the best generator so far is not kept: {error}")
 
-    def _add_scores(self, generator: FinishedGenerator, *, final: bool) -> None:
+    def _add_scores(self, generator: FinishedGenerator) -> None:
         """Adds the scores of the generator and of its raw version to `last_line`, with any caveat."""
         classifier = self._classifier
         if classifier is None:
@@ -196,8 +198,6 @@ class RunFolder:
             self.last_line |= scores(evaluation, raw, self.fid_real)
             if doubt := classifier.doubt(evaluation.num_images):
                 self.last_line["fid_doubt"] = doubt
-            if final:
-                self._add_accuracy(classifier, generator)
 
     def _score(self, scorer: Scorer, generator: FinishedGenerator, *, raw: bool) -> Evaluation:
         images = generator.sample(self._config.evaluate_images, raw=raw)
