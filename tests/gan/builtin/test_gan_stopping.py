@@ -22,6 +22,7 @@ from dance.errors import DanceError, NonFiniteError
 from dance.gan import RunConfig, run
 from dance.gan.attached.saving.checkpoint_files import CheckpointFiles
 from dance.gan.builtin.output import checkpoint
+from dance.gan.builtin.output.folder import RunFolder
 from dance.gan.builtin.output.reports import Output
 from dance.gan.builtin.run import train
 from dance.gan.scores.scorer import Evaluation, Scorer
@@ -141,6 +142,19 @@ def test_an_evaluation_that_fails_ends_no_run(tmp_path: Path, monkeypatch: pytes
     assert "evaluation_error" not in {**first, **third, **result.summary}
 
 
+def test_a_failed_measurement_of_accuracy_keeps_the_best_generator(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fails(*_: object) -> None:
+        raise torch.linalg.LinAlgError("the input matrix is singular")
+
+    monkeypatch.setattr(RunFolder, "_add_accuracy", fails)
+    result = run(replace(TINY, out=str(tmp_path), rounds=3))
+    assert result.fid is not None
+    assert "singular" in result.summary["evaluation_error"]
+    assert any((tmp_path / "best").rglob("*.safetensors"))
+
+
 def test_a_diverged_run_keeps_its_last_good_checkpoint_and_names_the_remedy(tmp_path: Path) -> None:
     run(replace(TINY, out=str(tmp_path)))
     wild = RunConfig(resume=str(tmp_path), rounds=400, d_learning_rate=1e12, g_learning_rate=1e12)
@@ -196,7 +210,7 @@ def test_a_signal_at_one_of_three_machines_stops_all_after_the_same_round(tmp_pa
             )
         )
     try:
-        saved = outs[0] / "checkpoints/round-00000005/node-000.json"  # an evaluation follows
+        saved = outs[0] / "checkpoints/round-00000005/finished.safetensors"  # an evaluation follows
         wait_for(saved.exists, *processes)
         processes[2].send_signal(signal.SIGTERM)
         said = [process.communicate(timeout=HANGS_S)[0] for process in processes]
