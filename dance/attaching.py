@@ -23,7 +23,8 @@ from dance.integrations.sharded import choose_codec, is_sharded
 from dance.integrations.synchronous.elastic_node import ElasticNode
 from dance.integrations.synchronous.node import Options
 from dance.lowrank.look_ahead import Length, Optimizers
-from dance.synchronous.ddp.run import ElasticRun, make_worker
+from dance.synchronous.ddp.run import ElasticRun, join_run
+from dance.synchronous.loop import Quorum
 
 _LOG = logging.getLogger("dance")
 
@@ -195,4 +196,4 @@ def _attach_members(
             f"{type(model).__name__}"
         )
     optimizers = list(optimizer) if isinstance(optimizer, Sequence) else [optimizer]
-    return ElasticRun(make_worker(model, optimizers, members, codec, look_ahead))
+    return join_run(model, optimizers, members, codec, look_ahead, Quorum())

@@ -10,6 +10,7 @@ and `compress_all` for any torch.distributed program.
     own_data, fingerprints, division     which ranks have the same data, and how they divide it
     extra_batches, stream_evaluation     the batches of extra steps, and evaluation on unequal streams
     streams, turns                       the shares of a stream, and the order in which nodes read their data
+    announcements                        what nodes tell each other of their data
     members                              a node's trainer and the main process
     accelerate_members                   its part for an Accelerator; `transformers_members` is for a Trainer
     module_alias                         ``model.module`` of a model without DDP

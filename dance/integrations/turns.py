@@ -6,9 +6,7 @@ share is missing while a node is away.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from itertools import islice
 from typing import Any
 
@@ -18,12 +16,11 @@ from torch.utils.data import IterableDataset
 
 from dance.base.patching import PatchSet
 from dance.distributed.members import Members
+from dance.integrations.announcements import Announcements
 from dance.integrations.fingerprints import INCOMPARABLE_STREAMS, take_fingerprint
 from dance.integrations.streams import WrappedStream
 
 _INCOMPARABLE = "incomparable"
-_ANNOUNCEMENT_WAIT_S = 60.0
-_POLL_S = 0.05
 
 
 class Turns:
@@ -42,7 +39,7 @@ class Turns:
         self._nodes = sorted({members.node, *members.progress.nodes})
         self._own_data = own_data
         self._is_training = is_training
-        self._num_streams = 0
+        self._digests: list[Announcements] = []  # of each stream
         patches.wrap(accelerator.gradient_state, "_add_dataloader", self._begin_pass)
 
     def add(self, loader: DataLoaderShard) -> None:
@@ -59,11 +56,10 @@ class Turns:
 
     def _announce(self, stream: IterableDataset[object]) -> _StreamInTurns:
         digest = "common" if self._own_data is False else take_fingerprint(stream)["digest"]
-        wrapper = _StreamInTurns(stream, f"stream{self._num_streams}", digest or _INCOMPARABLE)
-        self._num_streams += 1
-        with suppress(RuntimeError):  # the store is gone
-            self._members.notes().set(f"{wrapper.key}/{self._members.node}", wrapper.digest)
-        return wrapper
+        digests = Announcements(self._members, f"stream{len(self._digests)}")
+        digests.announce(digest or _INCOMPARABLE)
+        self._digests.append(digests)
+        return _StreamInTurns(stream, len(self._digests) - 1)
 
     def _begin_pass(self, original: Callable[[DataLoaderShard], None], loader: DataLoaderShard) -> None:
         """Tells a stream its turn, before any workers copy it."""
@@ -76,19 +72,10 @@ class Turns:
 
     def _find_readers(self, stream: _StreamInTurns) -> list[int]:
         """Returns the nodes that have announced this stream, once all that train have announced theirs."""
-        if stream.digest == _INCOMPARABLE:
+        digests = self._digests[stream.number]
+        if digests.own_text == _INCOMPARABLE:
             raise ValueError(f"attach: {INCOMPARABLE_STREAMS}")
-        digests: dict[int, str | None] = {}
-        deadline_s = time.monotonic() + _ANNOUNCEMENT_WAIT_S
-        with suppress(RuntimeError):  # the store is gone
-            notes = self._members.notes()
-            while time.monotonic() < deadline_s:
-                digests = {node: notes.get(f"{stream.key}/{node}") for node in self._nodes}
-                if all(digests[node] for node in self._members.training() if node in digests):
-                    break
-                time.sleep(_POLL_S)
-        digests[self._members.node] = stream.digest
-        return [node for node in self._nodes if digests.get(node) == stream.digest]
+        return [node for node in self._nodes if digests.read(node) == digests.own_text]
 
 
 def follow_loaders(
@@ -141,10 +128,9 @@ class _RotatedBatches:
 class _StreamInTurns(WrappedStream):
     """Reads a stream once for each of its readers, and keeps another one's examples each time."""
 
-    def __init__(self, stream: IterableDataset[object], key: str, digest: str) -> None:
+    def __init__(self, stream: IterableDataset[object], number: int) -> None:
         super().__init__(stream)
-        self.key = key
-        self.digest = digest
+        self.number = number
         self.turn = 0
         self.num_readers = 1
 

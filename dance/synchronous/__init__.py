@@ -11,8 +11,8 @@ steps, and sends the tensors whose checksums still differ. So a wrong replay cos
 result. Late messages count as rounds, but are never repeated: if no node has completed one, all drop the
 message, and the residuals keep its values.
 
-Under `dance.attach` only the first rank of each machine takes part in the rounds. The other ranks add their
-gradients to those of the first, and copy its mean and its state (`ddp/worker.py`).
+Only the first rank of each machine takes part in the rounds. The other ranks add their gradients to those of
+the first, and copy its mean and its state (`ddp/worker.py`).
 
 Terms:
 

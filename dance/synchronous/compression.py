@@ -48,7 +48,7 @@ def parse_codec(setting: Like | LowRankCodec) -> GradientCodec:
 
 
 def parse_gradient_codec(setting: Like | LowRankCodec) -> GradientCodec:
-    """Like `parse_codec`, for the methods whose steps wait for all directions."""
+    """Like `parse_codec`, for a GAN, whose steps wait for all directions."""
     settings = parse_codec(setting)
     if may_be_late(settings):
         raise ValueError(

@@ -22,7 +22,6 @@ from dance.distributed.recovery import AbortError, Recovery
 from dance.lowrank.settings import LowRankCodec, may_be_late
 from dance.synchronous.catch_up import catch_up
 from dance.synchronous.lockstep import Lockstep, LockstepState
-from dance.synchronous.rounds import Traffic
 from dance.synchronous.state_transfer import describe_unsendable
 
 _LOG = logging.getLogger("dance.synchronous")
@@ -50,7 +49,6 @@ class Loop:
 
     Attributes:
         has_started: Whether the script has reached its first step.
-        is_connected: Whether it has entered the run.
     """
 
     def __init__(self, lockstep: Lockstep, members: Members, quorum: Quorum) -> None:
@@ -59,7 +57,6 @@ class Loop:
         self.has_started = False
         self._state = lockstep.state
         self._quorum = quorum
-        self.is_connected = False
         self._is_closed = False
         self._has_checked_scaler = False
         self._handles = [each.register_step_pre_hook(self._check_scaler) for each in self._state.optimizers]
@@ -67,19 +64,16 @@ class Loop:
 
     @property
     def nodes(self) -> tuple[int, ...]:
-        return self.lockstep.team.nodes if self.is_connected else (self.members.node,)
+        return self.lockstep.team.nodes
 
     def connect(self) -> None:
-        """Enters the run, with whatever the script has loaded by now."""
+        """Enters the run. The script may load a checkpoint until the first `meet`."""
         recovery = Recovery(
             self.members, "attach", self._describe_settings(), wait_s=_REGROUP_S, report=_LOG.warning
         )
-        if self._state.step:
-            self.members.record_checkpoint(self._state.step)
         tail = catch_up(self.members, self._state)
         recovery.enter()
         self.lockstep.connect(recovery, tail=tail)
-        self.is_connected = True
 
     def meet(self, total: float) -> None:
         """Lets nodes leave and join, between two steps. Below ``total`` steps it waits for a quorum."""
@@ -95,17 +89,8 @@ class Loop:
     def _start(self) -> None:
         if refusal := describe_unsendable(self._state.snapshot()):
             warnings.warn(f"attach: no node can join or return: {refusal}", stacklevel=7)
-        joins_now = not self.is_connected
-        if joins_now:
-            self.connect()
         self.has_started = True
         self.lockstep.meet()
-        if joins_now and self._state.step == 0 and self.lockstep.team.arrived is not None:
-            _LOG.warning(
-                "dance: node %d takes the initial weights of another only now, so copies that the script has "
-                "made keep its own. dance.attach gives all nodes equal weights before it returns",
-                self.members.node,
-            )
         look_ahead = "" if self._state.look_ahead.length == 0 else ", and a look-ahead in the optimizer"
         _LOG.warning(
             "dance: node %d trains from step %d with nodes %s; gradients travel as %s%s",
@@ -189,14 +174,13 @@ class Loop:
             )
 
     def stats(self) -> dict[str, object]:
-        traffic = self.lockstep.team.traffic if self.is_connected else Traffic()
         averager, *_ = self._state.averagers.values()
         mean = averager.mean
         stats: dict[str, object] = {
             "steps": self._state.step,
             "nodes": self.nodes,
             "steps_by_node": dict(sorted(self._state.steps_by_node.items())),
-            **vars(traffic),
+            **vars(self.lockstep.team.traffic),
             "codec": mean.describe(),
         }
         if isinstance(mean.codec, LowRankCodec):

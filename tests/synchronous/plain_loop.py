@@ -136,24 +136,29 @@ def train(port, node, say, hear):
     members = Members(store, node, script.nodes, timeout_s=script.timeout_s, joins=node not in script.nodes)
     course = Course(script.total)
     parts = {"scheduler": learner.scheduler, "scaler": learner.scaler, "course": course}
-    run = dance.synchronous.attach(
-        learner.model,
-        learner.optimizer,
-        members=members,
-        codec=script.codec,
-        min_nodes=script.min_ranks,
-        wait_s=script.wait_s,
-        save=None if script.folder is None else lambda step: saved.save(step),
-    )
-    run.register(**parts)
-    if script.folder is not None:
-        saved = Checkpoints(script.folder, model=learner.model, optimizer=learner.optimizer, run=run, **parts)
-        saved.resume()
-        course.total = script.total
     log = record_log()
     computed = []
-    strike_if_due = prepare_fault(script, learner, lambda: run.step >= script.at_step, say, hear, store)
+    run = None  # a new node catches up within attach
+    strike_if_due = prepare_fault(
+        script, learner, lambda: (run.step if run else 0) >= script.at_step, say, hear, store
+    )
     try:
+        run = dance.synchronous.attach(
+            learner.model,
+            learner.optimizer,
+            members=members,
+            codec=script.codec,
+            min_nodes=script.min_ranks,
+            wait_s=script.wait_s,
+            save=None if script.folder is None else lambda step: saved.save(step),
+        )
+        run.register(**parts)
+        if script.folder is not None:
+            saved = Checkpoints(
+                script.folder, model=learner.model, optimizer=learner.optimizer, run=run, **parts
+            )
+            saved.resume()
+            course.total = script.total
         while run.begin_step(course.total):
             computed.append(run.step)
             time.sleep(script.step_s)

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import copy
-import logging
 from contextlib import nullcontext
-from pathlib import Path
 
 import pytest
 import torch
@@ -425,7 +423,7 @@ def test_what_cannot_work_names_its_remedy():
 
 
 def follow_plain_habit(rank, habit, under_ddp):
-    """Runs a habit under `dance.synchronous.attach`, and returns the weights and the log."""
+    """Runs a habit under `dance.synchronous.attach`, and returns the weights."""
 
     def attach(params=None, **_):
         script.model = script.net
@@ -439,10 +437,9 @@ def follow_plain_habit(rank, habit, under_ddp):
     KEPT_SCRIPTS.append(script)
     if not under_ddp:
         script.attach = attach
-    logging.basicConfig(filename=f"said{rank}", force=True)
     HABITS[habit](script)
     dist.destroy_process_group()
-    return flatten(script.net), Path(f"said{rank}").read_text()
+    return flatten(script.net)
 
 
 @pytest.mark.slow
@@ -456,27 +453,10 @@ def follow_plain_habit(rank, habit, under_ddp):
         "optimizer_in_another_order",
         "continue",
         "decisions_by_collectives",
+        "teacher_copied_after_attach",
     ],
 )
 def test_the_run_of_a_plain_model_has_the_weights_of_ddp_too(habit):
-    (expected, _), ((first, _), (second, _)) = direct(compare, follow_plain_habit, (1, 1), {"habit": habit})
+    expected, (first, second) = direct(compare, follow_plain_habit, (1, 1), {"habit": habit})
     assert first == second
     assert first == pytest.approx(expected, abs=ROUNDING)
-
-
-@pytest.mark.slow
-def test_the_run_of_a_plain_model_says_that_it_joins_only_at_its_first_step():
-    options = {"habit": "teacher_copied_after_attach", "under_ddp": False}
-    _, (_, log) = direct(run_machines, follow_plain_habit, (1, 1), options)
-    assert "copies that the script has made keep its own. dance.attach" in log
-
-
-def attach_plain_model(rank):
-    script = Script(rank, under_ddp=False)
-    with pytest.raises(ValueError, match=r"this machine has 2 ranks.*from_env"):
-        dance.synchronous.attach(script.net, torch.optim.SGD(script.net.parameters()), members=script.members)
-
-
-@pytest.mark.slow
-def test_the_run_of_a_plain_model_refuses_a_machine_of_several_ranks():
-    direct(run_machines, attach_plain_model, (2,), {})

@@ -175,11 +175,11 @@ def train_features(port, node, say, hear):
     model = Features(seed=node if habit == "random buffers" else 0)
     optimizer = (ClosureSGD if habit == "closures" else torch.optim.SGD)(model.parameters(), 0.01)
     members = make_members(port, node)
-    run = dance.synchronous.attach(model, optimizer, members=members, codec="none")
     end = End(note=Fraction(1, 3) if habit == "an unsendable object" else None)
-    run.register(end=end)
     has_seen_third = False
     try:
+        run = dance.synchronous.attach(model, optimizer, members=members, codec="none")
+        run.register(end=end)
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
             while run.begin_step(end.step):

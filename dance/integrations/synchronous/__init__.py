@@ -8,8 +8,8 @@ Each node's trainer is a single process, which evaluates and saves by itself.
     ranks           which calls of an Accelerator reach the other ranks
     agreements      the steps and the best model of a Trainer
     node            the run, its data and its file in checkpoints, for both adapters
-    elastic_node    the node of `dance.attach`
-    scheduled_node  the node of `dance.integrations.attach`, with the next two modules
+    elastic_node    divides one dataset among unequal machines, for `dance.attach`
+    scheduled_node  divides streams and several datasets, for `dance.integrations.attach`, with the next two
     schedule        which node trains on which batches
     readers         read the batches at given positions from a loader
     checkpoints     a node's folder, and its file in a checkpoint

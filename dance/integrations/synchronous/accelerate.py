@@ -62,8 +62,7 @@ class _AcceleratorAttachment(SynchronousAttachment):
         self.patches.wrap(accelerator, "backward", self._backward)
         self.patches.before(accelerator, "end_training", self._leave)
         self._ranks.leave_ddp_out(self.patches)
-        if node_type.follows_world:  # its node gives all ranks equal weights
-            self.patches.after(accelerator, "prepare", self._join_when_prepared)
+        self.patches.after(accelerator, "prepare", self._join_when_prepared)
         if self._ranks.world is None:
             self._take_turns()
         else:
@@ -108,6 +107,7 @@ class _AcceleratorAttachment(SynchronousAttachment):
         follow_loaders(accelerator, self.patches, add_loader)
 
     def _join_when_prepared(self) -> None:
+        """Gives all ranks equal weights, before the script copies them."""
         accelerator = self._accelerator
         self._ranks.keep_saving()
         if self._node is None and accelerator._models and accelerator._optimizers:

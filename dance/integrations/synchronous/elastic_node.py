@@ -2,30 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping
 from fractions import Fraction
 from typing import Any
 
-from torch import nn
-from torch.optim import Optimizer
-
 from dance.integrations.patching import warn
-from dance.integrations.synchronous import checkpoints
-from dance.integrations.synchronous.node import Node, Options
-from dance.synchronous import ElasticRun
+from dance.integrations.synchronous.node import Node
 from dance.synchronous.ddp.reader import QueueReader
-from dance.synchronous.ddp.run import make_worker
 
 
 class ElasticNode(Node):
-    """One rank of a machine. It joins the run when it is made."""
+    """One rank of a machine. The machines divide the examples of one dataset, in batches of any size."""
 
     follows_world = True
     _reader: QueueReader | None = None
-
-    def _make_run(self, options: Options, model: nn.Module, optimizers: Sequence[Optimizer]) -> ElasticRun:
-        look_ahead = "auto" if options.look_ahead is None else options.look_ahead
-        return ElasticRun(make_worker(model, optimizers, options.members, options.codec, look_ahead))
 
     @property
     def epoch(self) -> Fraction:
@@ -59,24 +49,13 @@ class ElasticNode(Node):
         if reader is not None and division.is_over(drops_last=reader.drops_last):
             division.go_to_epoch(division.epoch + 1)
 
-    def go_to(self, step: int, epoch: float | None = None) -> None:
-        self.worker.state.step = step
-        if epoch is not None:
-            self.worker.division.go_to_epoch(int(epoch))
+    def go_to_epoch(self, epoch: float) -> None:
+        self.worker.division.go_to_epoch(int(epoch))
 
-    def describe_state(self) -> checkpoints.NodeState:
-        return checkpoints.NodeState(
-            node=self._number, step=self.run.steps_done, run=self.run.state_dict(), schedule={}
-        )
-
-    def load(self, state: checkpoints.NodeState) -> None:
-        if not state["schedule"]:
-            self.run.load_state_dict(state["run"])
-            return
-        warn(
-            "this checkpoint is of dance.integrations.attach, so its epoch begins again, with zero residuals"
-        )
-        self.go_to(state["step"], float(Fraction(*state["schedule"]["epoch"])))
+    def load_schedule(self, schedule: Mapping[str, Any]) -> None:
+        if schedule:
+            warn("this checkpoint is of dance.integrations.attach, so its epoch begins again")
+            self.go_to_epoch(float(Fraction(*schedule["epoch"])))
 
     def close(self) -> None:
         if self._reader is not None:

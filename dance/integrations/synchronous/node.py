@@ -18,8 +18,10 @@ from dance.distributed.members import Members
 from dance.integrations import report
 from dance.integrations.synchronous import checkpoints
 from dance.lowrank.look_ahead import Length
-from dance.synchronous import ElasticRun
-from dance.synchronous.compression import parse_gradient_codec
+from dance.synchronous.compression import parse_codec
+from dance.synchronous.ddp.run import join_run
+from dance.synchronous.loop import Quorum
+from dance.synchronous.migration import convert_run
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -50,7 +52,7 @@ class Options:
                     f"{', '.join(valid_names)}"
                 )
         parsed = cls(codec="lowrank" if codec is None else codec, **options)
-        parse_gradient_codec(parsed.codec)
+        parse_codec(parsed.codec)
         if not isinstance(parsed.members, Members):
             raise ValueError(f"attach: expected members such as Members.from_env(), got {parsed.members!r}")
         if parsed.own_data not in (None, True, False):
@@ -63,7 +65,7 @@ class Options:
 
 
 class Node(ABC):
-    """This process in a run. Its subclasses divide the data in their own ways.
+    """This process in a run, which it joins when it is made. Its subclasses only divide the data.
 
     Args:
         optimizers: With or without the wrappers of Accelerate.
@@ -75,17 +77,20 @@ class Node(ABC):
     def __init__(
         self, options: Options, model: nn.Module, optimizers: Sequence[Optimizer], slot_length: int
     ) -> None:
-        self.run = self._make_run(options, model, [unwrap_optimizer(optimizer) for optimizer in optimizers])
+        self.run = join_run(
+            model,
+            [unwrap_optimizer(optimizer) for optimizer in optimizers],
+            options.members,
+            options.codec,
+            options.look_ahead,
+            Quorum(min_nodes=options.min_nodes, wait_s=options.wait_s, save=options.save),
+            equal_buffers=options.equal_buffers,
+        )
         self.worker = self.run.worker
         self._number = options.members.node
         self._is_delegate = options.members.machine.is_delegate
         self._slot_length = slot_length
         self._has_ended = False
-
-    @abstractmethod
-    def _make_run(
-        self, options: Options, model: nn.Module, optimizers: Sequence[Optimizer]
-    ) -> ElasticRun: ...
 
     @property
     def final_nodes(self) -> tuple[int, ...]:
@@ -113,19 +118,28 @@ class Node(ABC):
     def end_step(self) -> None: ...
 
     @abstractmethod
-    def go_to(self, step: int, epoch: float | None = None) -> None:
-        """Continues from a trainer's checkpoint; with ``epoch`` from one without a node file."""
+    def go_to_epoch(self, epoch: float) -> None:
+        """Continues from a checkpoint that shows only how many passes over the data it has made."""
+
+    def save_schedule(self) -> dict[str, Any]:
+        """Returns the place in the data, unless the state of the run has that."""
+        return {}
 
     @abstractmethod
-    def describe_state(self) -> checkpoints.NodeState: ...
+    def load_schedule(self, schedule: Mapping[str, Any]) -> None: ...
 
-    @abstractmethod
     def load(self, state: checkpoints.NodeState) -> None:
         """Continues from the file of any node. The residuals of another are not delivered twice."""
+        self.run.load_state_dict(convert_run(state["run"], state["node"], self.worker.models))
+        self.load_schedule(state["schedule"])
 
     def write_checkpoint(self, folder: str | Path) -> None:
         """Writes this node's file into the ``folder`` of a checkpoint."""
-        checkpoints.write(folder, self.describe_state())
+        run = self.run
+        state = checkpoints.NodeState(
+            node=self._number, step=run.steps_done, run=run.state_dict(), schedule=self.save_schedule()
+        )
+        checkpoints.write(folder, state)
 
     def record_checkpoint(self) -> None:
         """Makes a restart wait for the checkpoint that this node has just completed."""

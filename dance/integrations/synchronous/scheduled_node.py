@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import copy
 import json
-from collections.abc import Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict
 from fractions import Fraction
 from typing import Any
@@ -14,37 +13,31 @@ from torch import nn
 from torch.optim import Optimizer
 
 from dance.integrations import report
-from dance.integrations.synchronous import checkpoints
+from dance.integrations.announcements import Announcements
 from dance.integrations.synchronous.node import Node, Options
 from dance.integrations.synchronous.readers import Reader, make_reader
 from dance.integrations.synchronous.schedule import Schedule, Source
-from dance.synchronous import ElasticRun
-from dance.synchronous.attachment import make_run
-from dance.synchronous.loop import Quorum
-from dance.synchronous.migration import convert_node
 
 
 class ScheduledNode(Node):
-    """It sends nothing before the first step."""
+    """A single process. The nodes with the same dataset or stream divide its batches."""
 
     def __init__(
         self, options: Options, model: nn.Module, optimizers: Sequence[Optimizer], slot_length: int
     ) -> None:
+        if options.members.machine.size > 1:
+            raise ValueError(
+                f"attach: each process is a node here, but this machine has {options.members.machine.size} "
+                "ranks; pass Members.from_env(), or call dance.attach"
+            )
         super().__init__(options, model, optimizers, slot_length)
         self._schedule = Schedule(slot_length, self._find_source)
         self.run.register(dance_schedule=self._schedule)
-        self._source: Source | None = None
         self._own_data = options.own_data
-        self._sources: dict[int, Source] = {}  # as last announced
-        self._fresh_nodes: set[int] = set()  # whose announcements were read in this step
+        self._announcements = Announcements(options.members, "data")
         self._reader: Reader | None = None
-        self._batching = ""
+        self._source: Source | None = None
         self._has_read = False
-
-    def _make_run(self, options: Options, model: nn.Module, optimizers: Sequence[Optimizer]) -> ElasticRun:
-        quorum = Quorum(min_nodes=options.min_nodes, wait_s=options.wait_s, save=options.save)
-        settings = (options.members, options.codec, options.look_ahead, quorum)
-        return make_run(model, optimizers, *settings, equal_buffers=options.equal_buffers)
 
     @property
     def epoch(self) -> Fraction | None:
@@ -55,23 +48,19 @@ class ScheduledNode(Node):
         """Tells the other nodes which data this one has."""
         self._reader = make_reader(loader, seed=seed, node=self._number, own_data=self._own_data)
         self._source = self._reader.describe()
-        self._batching = json.dumps(
-            [self._reader.name_examples(), self._source.name, self._schedule.slot_length]
-        )
-        notes = self.run.members.notes()
-        notes.set(_make_source_key(self._number), json.dumps(asdict(self._source)))
-        notes.set(_make_batching_key(self._number), self._batching)
+        data = {
+            "examples": self._reader.name_examples(),
+            "source": asdict(self._source),
+            "slot_length": self._slot_length,
+        }
+        self._announcements.announce(json.dumps(data))
+
+    def _read_announcement(self, node: int) -> Any:
+        """Returns what ``node`` has said of its data. If that is lost, it is taken for this node's."""
+        return json.loads(self._announcements.read(node) or self._announcements.own_text)
 
     def _find_source(self, node: int) -> Source:
-        """Returns what ``node`` has announced. If that is unknown and lost, it is taken for this node's."""
-        assert self._source is not None
-        if node != self._number and node not in self._fresh_nodes:
-            self._fresh_nodes.add(node)
-            with suppress(RuntimeError):  # the store is gone
-                text = self.run.members.notes().get(_make_source_key(node))
-                if text is not None:
-                    self._sources[node] = Source(**json.loads(text))
-        return self._sources.get(node, self._source)
+        return Source(**self._read_announcement(node)["source"])
 
     def begin_step(self, total: int) -> bool:
         return self.run.begin_step(total)
@@ -86,62 +75,42 @@ class ScheduledNode(Node):
             else:
                 report.say(f"nodes {sorted(readers)} divide one dataset; pass own_data=True if theirs differ")
             self._check_same_batches()
-        length = self._schedule.slot_length
-        return self._reader.read(slot, length, stride=len(readers) * length)
+        return self._reader.read(slot, self._slot_length, stride=len(readers) * self._slot_length)
 
     def _check_same_batches(self) -> None:
-        examples, *batching = json.loads(self._batching)
-        with suppress(RuntimeError):  # the store is gone
-            notes = self.run.members.notes()
-            for node in self.run.nodes:
-                peer_examples, *peer_batching = json.loads(
-                    notes.get(_make_batching_key(node)) or self._batching
+        own_data = self._read_announcement(self._number)
+        for node in self.run.nodes:
+            data = self._read_announcement(node)
+            if data["examples"] == own_data["examples"] and data != own_data:
+                raise ValueError(
+                    f"attach: nodes {self._number} and {node} have one dataset, but other batch sizes, "
+                    "orders or accumulation, so they would train on equal examples. Set these alike, or "
+                    "call dance.attach(trainer, members=members), which divides unequal batches"
                 )
-                if peer_examples == examples and peer_batching != batching:
-                    raise ValueError(
-                        f"attach: nodes {self._number} and {node} have one dataset, but other batch sizes, "
-                        "orders or accumulation, so they would train on equal examples. Set these alike, or "
-                        "call dance.attach(trainer, members=members), which divides unequal batches"
-                    )
 
     def end_step(self) -> None:
         self.run.end_step()
         if self._reader is not None and self.worker.last_nodes:
             self._schedule.advance(self.worker.last_nodes)
-        self._fresh_nodes.clear()
 
-    def go_to(self, step: int, epoch: float | None = None) -> None:
-        self.run.step = step
-        if epoch is not None and self._source is not None and self._source.length is not None:
+    def go_to_epoch(self, epoch: float) -> None:
+        if self._source is not None and self._source.length is not None:
             self._schedule.first_position = round(epoch * self._source.length)
             self._schedule.epoch = Fraction(self._schedule.first_position, self._source.length)
 
-    def describe_state(self) -> checkpoints.NodeState:
-        run = self.run
+    def save_schedule(self) -> dict[str, Any]:
         schedule = copy.copy(self._schedule)
         schedule.load_state_dict(self._schedule.state_dict())
-        if self._reader is not None and run.steps_done > run.step:
-            schedule.advance(run.nodes)
-        return checkpoints.NodeState(
-            node=self._number, step=run.steps_done, run=run.state_dict(), schedule=schedule.state_dict()
-        )
+        if self._reader is not None and self.run.steps_done > self.run.step:
+            schedule.advance(self.run.nodes)
+        return schedule.state_dict()
 
-    def load(self, state: checkpoints.NodeState) -> None:
-        if not state["schedule"]:
+    def load_schedule(self, schedule: Mapping[str, Any]) -> None:
+        if not schedule:
             raise ValueError("attach: dance.attach has saved this checkpoint; resume it with dance.attach")
-        [saved] = state["run"]["state"]
-        self.run.load_state_dict({**state["run"], "state": (convert_node(saved, state["node"]),)})
-        self._schedule.load_state_dict(state["schedule"])
+        self._schedule.load_state_dict(schedule)
         self._schedule.forget_nodes()
 
     def close(self) -> None:
         self._reader = None  # ends its workers
         super().close()
-
-
-def _make_source_key(node: int) -> str:
-    return f"source/{node}"
-
-
-def _make_batching_key(node: int) -> str:
-    return f"batching/{node}"

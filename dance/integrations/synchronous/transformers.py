@@ -302,10 +302,10 @@ class _TrainerAttachment(SynchronousAttachment):
                 f"{folder} is not of a run with members. The run resumes from its model, optimizer and "
                 "epoch, with zero residuals"
             )
-            node.go_to(state.global_step, state.epoch or 0.0)
+            node.go_to_epoch(state.epoch or 0.0)
         else:
             node.load(node_state)
-            node.go_to(state.global_step)  # a callback may save before the optimizer's step
+        node.run.step = state.global_step  # a callback may save before the optimizer's step
 
     def _save_checkpoint(self, original: Callable[..., None], model: object, trial: object) -> None:
         trainer = self._trainer

@@ -17,14 +17,16 @@ _ONLY_GROUP = "the model"
 
 @dataclass(frozen=True, kw_only=True)
 class Models:
-    """The result of `find_models` or `take_as_one`.
+    """The result of `find_models`.
 
     Attributes:
+        given: What the script has passed.
         root: Has all models without their wrappers, so that its names do not depend on these.
         called: What the script calls, by group.
         params: By group, in the order of the models. Those that only an optimizer has end the first group.
     """
 
+    given: nn.Module
     root: nn.Module
     called: Mapping[str, nn.Module]
     params: Mapping[str, list[Tensor]]
@@ -58,13 +60,6 @@ def check_arguments(model: nn.Module, optimizers: Sequence[object], members: obj
             )
 
 
-def take_as_one(model: nn.Module, optimizers: Sequence[Optimizer]) -> Models:
-    """Returns a plain model as a single group, even if it is a ModuleList, under its own names."""
-    optimized = [param for optimizer in optimizers for param in list_params(optimizer)]
-    params = list(dict.fromkeys([*model.parameters(), *optimized]))
-    return Models(root=model, called={_ONLY_GROUP: model}, params={_ONLY_GROUP: params})
-
-
 def find_models(model: nn.Module, optimizers: Sequence[Optimizer]) -> Models:
     """Each entry of a ModuleList or ModuleDict is a model of its own, like a separate DDP module."""
     is_container = type(model) in (nn.ModuleList, nn.ModuleDict)
@@ -84,7 +79,7 @@ def find_models(model: nn.Module, optimizers: Sequence[Optimizer]) -> Models:
         for optimized in list_params(optimizer):
             owners.setdefault(optimized, names[0])
     params = {name: [param for param, owner in owners.items() if owner == name] for name in names}
-    return Models(root=root, called=dict(zip(names, modules, strict=True)), params=params)
+    return Models(given=model, root=root, called=dict(zip(names, modules, strict=True)), params=params)
 
 
 def _strip_compiler(module: nn.Module) -> nn.Module:

@@ -23,7 +23,7 @@ from dance.base.transcript import announce
 from dance.codecs import Like
 from dance.distributed.members import Members
 from dance.lowrank.look_ahead import Length, LookAhead
-from dance.lowrank.settings import may_be_late
+from dance.lowrank.settings import LowRankCodec, may_be_late
 from dance.state.optimizer_states import Stateful
 from dance.synchronous.compression import parse_codec
 from dance.synchronous.ddp.enumeration import enumerate_epoch
@@ -32,24 +32,34 @@ from dance.synchronous.ddp.reader import QueueReader, count_batches
 from dance.synchronous.ddp.sized import SizedGenerator, SizedIterable
 from dance.synchronous.ddp.worker import Worker
 from dance.synchronous.loop import Quorum
-from dance.synchronous.migration import convert_node
+from dance.synchronous.migration import convert_run
 
 _LOG = logging.getLogger("dance")
 _VERSION = 1
 
 
-def make_worker(
-    model: nn.Module, optimizers: Sequence[Optimizer], members: Members, codec: Like, look_ahead: Length
-) -> Worker:
-    """Checks the arguments of `dance.attach`, joins the run, and says what it does."""
+def join_run(
+    model: nn.Module,
+    optimizers: Sequence[Optimizer],
+    members: Members,
+    codec: Like,
+    look_ahead: Length | None,
+    quorum: Quorum,
+    *,
+    equal_buffers: bool = True,
+) -> ElasticRun:
+    """Checks the arguments of any `attach` with members, joins the run, and says what it does."""
     check_arguments(model, optimizers, members)
     settings = parse_codec(codec)
+    if look_ahead is None:
+        look_ahead = "auto" if isinstance(settings, LowRankCodec) else 0
+    models = find_models(model, optimizers)
     worker = Worker(
-        find_models(model, optimizers), optimizers, members, settings, LookAhead(look_ahead), Quorum()
+        models, optimizers, members, settings, LookAhead(look_ahead), quorum, equal_buffers=equal_buffers
     )
     worker.join()
     if not members.machine.is_delegate:
-        return worker
+        return ElasticRun(worker)
     numel = sum(param.numel() for param in model.parameters() if param.requires_grad)
     line = (
         f"node {members.node} sends the gradients of {numel:,} parameters to nodes {list(worker.nodes)} in "
@@ -64,7 +74,7 @@ def make_worker(
     if look_ahead != 0:
         line += "; optimizer.step() now keeps the weights a few updates ahead, if it has momentum"
     announce(_LOG, line)
-    return worker
+    return ElasticRun(worker)
 
 
 class _SharedValues:
@@ -79,18 +89,6 @@ class _SharedValues:
     def load_state_dict(self, state: Mapping[str, object]) -> None:
         self._values.clear()
         self._values.update(state)
-
-
-def register_objects(worker: Worker, objects: Mapping[str, object]) -> None:
-    for name, target in objects.items():
-        if isinstance(target, dict):
-            target = _SharedValues(target)
-        if not isinstance(target, Stateful):
-            raise ValueError(
-                f"attach: expected {name} to be a dict or to have state_dict and load_state_dict, got a "
-                f"{type(target).__name__}; put plain values into a dict"
-            )
-        worker.state.objects[name] = target
 
 
 class ElasticRun:
@@ -130,11 +128,8 @@ class ElasticRun:
         members: The nodes of the run. ``members.node`` is this machine.
     """
 
-    def __init__(self, worker: Worker, entry: str = "node") -> None:
+    def __init__(self, worker: Worker) -> None:
         self.members = worker.members
-        self._entry = (
-            entry  # of its state; it tells the two `attach` apart, which name parameters differently
-        )
         self.worker = worker
         self._epoch: int | None = None  # that `epochs` has yielded
         self._last_stop = 0  # of the script's earlier loops over epochs
@@ -189,7 +184,15 @@ class ElasticRun:
         """
         if self._epoch is not None or self.worker.is_in_step:
             raise ValueError("attach: call register before the loop")
-        register_objects(self.worker, objects)
+        for name, target in objects.items():
+            if isinstance(target, dict):
+                target = _SharedValues(target)
+            if not isinstance(target, Stateful):
+                raise ValueError(
+                    f"attach: expected {name} to be a dict or to have state_dict and load_state_dict, got a "
+                    f"{type(target).__name__}; put plain values into a dict"
+                )
+            self.worker.state.objects[name] = target
 
     def epochs(self, start: int, stop: int | None = None) -> Iterator[int]:
         """Yields the run's epochs, like ``range``. They jump at a machine that returns.
@@ -449,7 +452,7 @@ class ElasticRun:
         The first rank of any machine may call it alone. A step counts once its gradients are averaged;
         under `enumerate`, once the optimizer has stepped.
         """
-        return {"version": _VERSION, self._entry: (self.worker.state_dict(),)}  # no library flattens a tuple
+        return {"version": _VERSION, "node": (self.worker.state_dict(),)}  # no library flattens a tuple
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Loads a `state_dict` of any machine, after the optimizer's state and before the loop.
@@ -461,12 +464,12 @@ class ElasticRun:
         """
         if self.worker.has_started:
             raise ValueError("attach: load the state of the run before the loop")
-        if state.get("version") != _VERSION or self._entry not in state:
+        state = convert_run(state, self.members.node, self.worker.models)
+        if state.get("version") != _VERSION or "node" not in state:
             raise ValueError(
-                f"attach: expected a state of version {_VERSION} from a run of the same attach function, got "
-                f"one with the keys {sorted(state)}"
+                f"attach: expected the state of a run, of version {_VERSION}, got the keys {sorted(state)}"
             )
-        self.worker.load_state_dict(convert_node(state[self._entry][0], self.members.node))
+        self.worker.load_state_dict(state["node"][0])
 
     def rejoin(self, state: Mapping[str, Any]) -> None:
         """The name under which `dance.elastic.Checkpoints` calls `load_state_dict`."""

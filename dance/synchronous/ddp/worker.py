@@ -52,7 +52,7 @@ class WorkerState(TypedDict):
 
 
 class Worker:
-    """Joins the run of ``members`` in `join`, or else at its first step.
+    """Its owner calls `join` before anything else.
 
     With ``equal_buffers`` the buffers that change travel in every round, and else in every tenth step.
 
@@ -72,7 +72,7 @@ class Worker:
         look_ahead: LookAhead,
         quorum: Quorum,
         *,
-        equal_buffers: bool = True,
+        equal_buffers: bool,
     ) -> None:
         self.members = members
         self.models = models
@@ -161,7 +161,7 @@ class Worker:
     @property
     def has_just_joined(self) -> bool:
         """Whether the others wait for this node's first step. Only a delegate knows."""
-        return self._loop is not None and self._loop.is_connected and self._loop.lockstep.team.has_just_joined
+        return self._loop is not None and self._loop.lockstep.team.has_just_joined
 
     @property
     def has_used_gradients(self) -> bool:
@@ -196,7 +196,7 @@ class Worker:
             if self._own_start is not None:
                 self._own_start.restore()
                 self._own_start = None
-            if gives_state and self._loop.is_connected:
+            if gives_state:
                 self._loop.lockstep.team.finish_late()
             self._loop.meet(total)
             team = self._loop.lockstep.team
@@ -429,7 +429,7 @@ class Worker:
                 "the rank with LOCAL_RANK 0"
             )
         lockstep = self._loop.lockstep
-        if self._loop.is_connected and lockstep.team.has_joined:
+        if lockstep.team.has_joined:
             lockstep.team.refuse_newer_step(lockstep_state["method"]["step"], self.state.step)
             return
         if saved["node"] != self.members.node:
