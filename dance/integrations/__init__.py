@@ -70,8 +70,9 @@ def attach(
 ) -> Attachment:
     """Makes ``trainer`` compress its gradients or, with ``every``, run local SGD.
 
-    Call it at all ranks before training starts. Checkpoints then hold the model that all ranks share, and
-    beside it a file of each rank's own state. In a single process it changes nothing.
+    Call it at all ranks before training starts, and before an Accelerator's ``prepare``. Checkpoints then
+    hold the model that all ranks share, and beside it a file of each rank's own state. In a single process it
+    changes nothing.
 
     The trainer's log gets ``dance/bytes_sent``, ``dance/ddp_bytes`` and the estimates of the link, and under
     local SGD also ``dance/wait_s`` and ``dance/drift``. The logger "dance.integrations" prints a summary at

@@ -23,19 +23,20 @@ from accelerate.utils import load
 from safetensors.torch import load_file
 
 from dance.base.patching import PatchSet, SharedPatch
-from dance.distributed.groups.torch_internals import all_ddp_modules
 from dance.errors import NonFiniteError
 from dance.integrations import accelerate_members, checkpoints, report, sharded
 from dance.integrations.accelerate_steps import StepTracker
 from dance.integrations.gathers import Gathers
 from dance.integrations.loaders import Loaders
-from dance.integrations.patching import Flag, warn
-from dance.integrations.preparing import Preparation, set_up_accelerator
+from dance.integrations.patching import Flag
+from dance.integrations.preparing import Preparation, check_nothing_prepared, set_up_accelerator
 from dance.integrations.run import Run
 
 
 def install(accelerator: Accelerator, run: Run) -> None:
-    """Attaches to the models and optimizers that ``accelerator`` has prepared, and will prepare."""
+    """Attaches to the models and optimizers that ``accelerator`` will prepare."""
+    if accelerator.num_processes > 1 or run.members is not None:
+        check_nothing_prepared(accelerator)
     has_peers = set_up_accelerator(accelerator, run)
     if not has_peers:
         return
@@ -47,7 +48,6 @@ def install(accelerator: Accelerator, run: Run) -> None:
         run.add_model(model)
 
     step_tracker = StepTracker(accelerator, run)
-    _add_prepared_models(accelerator, run)
     # This keeps `prepare` from broadcasting models and, under local SGD, from averaging their gradients.
     preparation = Preparation(accelerator, run, add_model)
     _Checkpointing(accelerator, run)  # like `Loaders` and `Gathers`, it lives on in the methods it replaces
@@ -108,27 +108,6 @@ def _follow_end_of_training(
     run.patches.on_undo(partial(atexit.unregister, end_at_exit))
 
 
-def _add_prepared_models(accelerator: Accelerator, run: Run) -> None:
-    """Adds the models that were prepared before `attach`. Accelerate does not keep their DDP wrappers."""
-    for model in accelerator._models:
-        is_trained = any(param.requires_grad for param in model.parameters())
-        has_ddp = is_trained and run.members is None and not sharded.is_sharded(model)
-        ddp = next((ddp for ddp in all_ddp_modules(with_frozen=has_ddp) if ddp.module is model), None)
-        if ddp is not None:
-            if run.is_local:
-                run.patches.set(ddp, "forward", model.forward)  # gradients now bypass DDP
-            run.add_model(ddp)
-        elif is_trained and (run.members is not None or sharded.is_sharded(model)):
-            # This lets a sharded model load whole tensors, and under local SGD separates its replicas.
-            sharded.prepare_if_sharded(model, is_local=run.is_local)
-            run.add_model(model)
-        elif is_trained:
-            warn(
-                f"no DDP wrapper of the prepared {type(model).__name__} was found, so nothing is compressed "
-                "for it; if you train it, call attach before prepare"
-            )
-
-
 def _sync_at_end(run: Run, call: str) -> None:
     """Leaves the ranks with one model; ``call`` names the program's call in notices.
 
@@ -169,22 +148,17 @@ def _follow_schedulers(accelerator: Accelerator, run: Run) -> None:
             metrics = fmean(run.gather(local_metric))
         original(metrics, *args, **kwargs)
 
-    def patch_step(wrapper: AcceleratedScheduler) -> None:
-        """Replaces the ``step`` of a prepared scheduler where the run needs that."""
+    @run.patches.around(accelerator, "prepare_scheduler")
+    def prepare_scheduler(original: Callable[..., AcceleratedScheduler], scheduler: object) -> object:
+        """Replaces the ``step`` of the prepared scheduler where the run needs that."""
+        wrapper = original(scheduler)
+        if wrapper is scheduler:  # it was prepared before
+            return wrapper
         takes_metric = isinstance(wrapper.scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau)
         if takes_metric and run.is_local and run.members is None:
             run.patches.wrap(wrapper, "step", step_on_mean)
         if run.has_extra_steps:
             run.patches.wrap(wrapper, "step", skip_extra_steps)
-
-    for wrapper in accelerator._schedulers:
-        patch_step(wrapper)
-
-    @run.patches.around(accelerator, "prepare_scheduler")
-    def prepare_scheduler(original: Callable[..., AcceleratedScheduler], scheduler: object) -> object:
-        wrapper = original(scheduler)
-        if wrapper is not scheduler:  # otherwise it was prepared before
-            patch_step(wrapper)
         return wrapper
 
 

@@ -30,8 +30,6 @@ class StepTracker:
         self._run = run
         # For each model, the optimizers that have stepped within a step that has not ended.
         self._stepped_optimizers: dict[LocalSGD, set[AcceleratedOptimizer]] = defaultdict(set)
-        for optimizer in accelerator._optimizers:
-            self._follow(optimizer)
         run.patches.wrap(accelerator, "prepare_optimizer", self._prepare_optimizer)
         run.patches.wrap(accelerator, "backward", self._backward)
 
@@ -115,10 +113,7 @@ class StepTracker:
         """Runs the backward pass, and checks that what it trains will reach the other ranks."""
         run = self._run
         if not run.states or (run.is_local and not self._accelerator._optimizers):
-            raise ValueError(
-                "attach: nothing would be sent; pass model and optimizer to accelerator.prepare, and call "
-                "attach before that"
-            )
+            raise ValueError("attach: nothing would be sent; pass model and optimizer to accelerator.prepare")
         if run.has_extra_steps and run.members is None:
             check_has_extra_batches(self._accelerator.gradient_state.active_dataloader)
         original(*args, **kwargs)

@@ -87,6 +87,7 @@ class Attachment:
 
         It averages nothing, so under local SGD call `sync` first, unless the trainer has ended its training.
         With ``members`` this node leaves the run. `stats` still works, and a second call does nothing.
-        Models and loaders stay as they were prepared, so a model in DDP cannot be attached again.
+        Models and loaders stay as they were prepared, so neither their Accelerator nor a model in DDP can be
+        attached again.
         """
         self.patches.undo()

@@ -205,8 +205,8 @@ def check_has_extra_batches(loader: object) -> None:
     """Raises ValueError for a prepared ``loader`` whose epoch extra steps would end early at fast ranks."""
     if loader is not None and type(loader) is not _Loader:
         raise ValueError(
-            "attach: this loader has no batches for extra_steps; prepare it after attach, leave "
-            "dispatch_batches unset, and resume it with the method accelerator.skip_first_batches"
+            "attach: this loader has no batches for extra_steps; leave dispatch_batches unset, and "
+            "resume it with the method accelerator.skip_first_batches"
         )
 
 

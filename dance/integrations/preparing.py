@@ -18,14 +18,17 @@ from dance.integrations.module_alias import make_alias, resolve_alias, unwrap_mo
 from dance.integrations.patching import ANY_PROGRAM, check_library, check_not_launched
 from dance.integrations.run import Run
 
-_REQUIRED_ATTRIBUTES = (
-    "_models",
-    "_optimizers",
-    "_schedulers",
-    "_dataloaders",
-    "_custom_objects",
-    "ddp_handler",
-)
+_PREPARED_LISTS = ("_models", "_optimizers", "_schedulers", "_dataloaders")
+_REQUIRED_ATTRIBUTES = (*_PREPARED_LISTS, "_custom_objects", "ddp_handler")
+
+
+def check_nothing_prepared(accelerator: Accelerator) -> None:
+    """Raises ValueError unless the script attaches ``accelerator`` before it prepares anything."""
+    if any(getattr(accelerator, name, None) for name in _PREPARED_LISTS):
+        raise ValueError(
+            "attach: prepare has already tied a model, an optimizer or a loader to the ranks, as for plain "
+            "DDP; call attach before prepare"
+        )
 
 
 def set_up_accelerator(accelerator: Accelerator, run: Run) -> bool:

@@ -81,9 +81,7 @@ class Turns:
 def follow_loaders(
     accelerator: Accelerator, patches: PatchSet, add: Callable[[DataLoaderShard], None]
 ) -> None:
-    """Calls ``add`` once with each loader that ``accelerator`` has prepared, or will prepare."""
-    for loader in accelerator._dataloaders:
-        add(loader)
+    """Calls ``add`` once with each loader that ``accelerator`` will prepare."""
 
     @patches.around(accelerator, "prepare_data_loader")
     def prepare(

@@ -319,6 +319,21 @@ def test_a_model_that_would_never_be_averaged_is_refused():
     at_ranks(forget_an_optimizer)
 
 
+def attach_after_prepare(rank):
+    from accelerate import Accelerator
+
+    for part in (Net(), DataLoader(rows(8))):
+        accelerator = Accelerator(cpu=True)
+        accelerator.prepare(part)
+        for line in (GRADIENTS, LINE):
+            with pytest.raises(ValueError, match="call attach before prepare"):
+                dance.integrations.attach(accelerator, **line)
+
+
+def test_an_accelerator_that_has_prepared_something_is_refused():
+    at_ranks(attach_after_prepare)
+
+
 def dispatch_own_data(rank):
     from accelerate import DataLoaderConfiguration
 

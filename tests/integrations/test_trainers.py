@@ -42,7 +42,6 @@ CASES = [
     ("transformers", "gradients", "evaluated"),
     *((trainer, way, "") for trainer in ("accelerate", "lightning") for way in ("gradients", "local")),
     *((trainer, "delay", "lora checkpointing accumulation bf16") for trainer in ("accelerate", "lightning")),
-    *(("accelerate", way, "late") for way in ("gradients", "local")),
     *((trainer, "delay", "three") for trainer in ("transformers", "accelerate", "lightning")),
     ("transformers", "gradients", "three"),
     *(("transformers", way, "lora sites") for way in ("gradients", "delay")),
@@ -164,12 +163,9 @@ def with_accelerate(way: dict[str, Any], extras: str, out: Path, resume: Path | 
     matrices, rest = ([p for p in model.parameters() if (p.dim() == 2) is kind] for kind in (True, False))
     optimizers = torch.optim.AdamW(matrices, 1e-2), torch.optim.SGD(rest, 1e-2, momentum=0.9)
     schedule = torch.optim.lr_scheduler.ExponentialLR(optimizers[0], 0.95)
-    if "late" in extras:
-        wrapped, schedule, *optimizers = accelerator.prepare(model, schedule, *optimizers)
     run = Run()
     attachment = attach(accelerator, **way)
-    if "late" not in extras:
-        wrapped, schedule, *optimizers = accelerator.prepare(model, schedule, *optimizers)
+    wrapped, schedule, *optimizers = accelerator.prepare(model, schedule, *optimizers)
     if resume:
         accelerator.load_state(str(resume))
     tokens = torch.stack([each["labels"] for each in texts(300)]).view(3, -1, 2, 8)[dist.get_rank()]

@@ -10,13 +10,14 @@ from typing import Any
 
 import torch
 from accelerate import Accelerator
-from accelerate.utils import DistributedType, send_to_device
+from accelerate.utils import send_to_device
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
 from dance.integrations import report
 from dance.integrations.members import MainProcess, act_alone
 from dance.integrations.patching import check_library
+from dance.integrations.preparing import check_nothing_prepared
 from dance.integrations.streams import divide_stream
 from dance.integrations.synchronous import checkpoints
 from dance.integrations.synchronous.attachment import SynchronousAttachment
@@ -29,12 +30,7 @@ _REQUIRED_ATTRIBUTES = ("_models", "_optimizers", "_schedulers", "_dataloaders",
 
 def install(accelerator: Accelerator, options: Options, node_type: type[Node]) -> SynchronousAttachment:
     check_library("accelerate", accelerator, _REQUIRED_ATTRIBUTES)
-    has_prepared = accelerator._models or accelerator._dataloaders
-    if has_prepared and accelerator.distributed_type != DistributedType.NO:
-        raise ValueError(
-            "attach: prepare has tied a model or a loader to ranks that may be lost; with members, call "
-            "attach before prepare"
-        )
+    check_nothing_prepared(accelerator)
     return _AcceleratorAttachment(accelerator, options, node_type)
 
 
