@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sized
+from collections.abc import Callable, Iterator, Sized
 from contextlib import contextmanager
-from dataclasses import dataclass
 from functools import partial
 from itertools import chain
 from typing import Literal
@@ -24,14 +23,6 @@ from dance.integrations.stream_evaluation import StreamEvaluation
 from dance.integrations.streams import divide_stream
 
 _MAX_UNUSED_BATCHES = 1024  # batches in a row without a step; a loop may accumulate gradients by itself
-
-
-@dataclass(frozen=True)
-class _Pass:
-    """One pass over a loader; ``batches``, if given, replace those of the loader."""
-
-    evaluates: bool
-    batches: Iterable[object] | None = None
 
 
 class Loaders:
@@ -93,20 +84,14 @@ class Loaders:
             is_divided=not would_dispatch,
         )
         trains_locally = self._run.is_local and self.purpose != "evaluation"
-        may_dispatch = self._run.own_data is False
-        is_read_by_all = shares.has_own_data or (would_dispatch and (trains_locally or not may_dispatch))
-        if not is_read_by_all:
+        may_dispatch = self._run.own_data is False and not trains_locally
+        if not shares.has_own_data and (may_dispatch or not would_dispatch):
             return prepare()
-        evaluates_together = self.purpose == "evaluation" or (self.purpose is None and would_dispatch)
-        dispatcher = None
-        if evaluates_together and may_dispatch:
-            dispatcher = prepare()
-            self._accelerator._dataloaders.pop()  # checkpoints must list only one loader of the stream
         with self._without_dispatch():
             prepared_loader = prepare()
         self._divide_stream(prepared_loader, stream, shares)
-        prepared_loader = self._follow_passes(prepared_loader, dispatcher)
-        if evaluates_together and not may_dispatch:
+        prepared_loader = self._follow_passes(prepared_loader)
+        if self.purpose == "evaluation" or (self.purpose is None and would_dispatch):
             prepared_loader.stream_evaluation = StreamEvaluation(loader, shares, self._run)
         return prepared_loader
 
@@ -117,33 +102,28 @@ class Loaders:
             patches.set(self._accelerator.dataloader_config, "dispatch_batches", False)
             yield
 
-    def _follow_passes(
-        self, prepared_loader: DataLoaderShard, dispatcher: Iterable[object] | None = None
-    ) -> DataLoaderShard:
-        """Replaces the loader that was prepared last by one that tells when a pass over it begins.
-
-        ``dispatcher`` is a second loader of a stream, with which rank 0 reads it for all in an evaluation.
-        """
+    def _follow_passes(self, prepared_loader: DataLoaderShard) -> DataLoaderShard:
+        """Replaces the loader that was prepared last by one that tells when a pass over it begins."""
         if type(prepared_loader) is not DataLoaderShard:
             return prepared_loader
-        begin_pass = partial(self._begin_pass, self.purpose, dispatcher)
+        begin_pass = partial(self._begin_pass, self.purpose)
         loader = _Loader.convert(prepared_loader, begin_pass)
         self._accelerator._dataloaders[-1] = loader
         if self.purpose is None and self._run.has_extra_steps:  # the program's own loop takes them
             loader.extra_batches = _ExtraBatches(loader, self._run)
         return loader
 
-    def _begin_pass(self, purpose: str | None, dispatcher: Iterable[object] | None) -> _Pass:
-        """Returns what a pass is for. Averages the models before an evaluation in the program's own loop."""
+    def _begin_pass(self, purpose: str | None) -> bool:
+        """Returns whether a pass is an evaluation. In the program's own loop it then averages the models."""
         if purpose is not None:
-            return _Pass(evaluates=purpose == "evaluation")
+            return purpose == "evaluation"
         run = self._run
         if not run.models or any(model.training for model in run.models):
             # Lets local SGD notice weights that the program has replaced, which it averages uncompressed.
             run.averaging.find_swaps()
-            return _Pass(evaluates=False)
+            return False
         run.averaging.sync_if_all("an evaluation")  # averages only if all ranks evaluate
-        return _Pass(evaluates=True, batches=dispatcher)
+        return True
 
     def _divide_examples(self, loader: DataLoaderShard) -> None:
         """Replaces Accelerate's division of a dataset among all ranks, if they have data of their own."""
@@ -235,7 +215,7 @@ class _ExtraBatches:
 class _Loader(DataLoaderShard):  # type: ignore[misc]
     """A prepared loader that calls ``begin_pass`` before each pass, and knows its ``position`` in that."""
 
-    begin_pass: Callable[[], _Pass]
+    begin_pass: Callable[[], bool]  # returns whether the pass is an evaluation
     end_of_dataloader: bool
     rng_types: list[str] | None
     extra_batches: _ExtraBatches | None = None
@@ -244,7 +224,7 @@ class _Loader(DataLoaderShard):  # type: ignore[misc]
     position = 0
 
     @classmethod
-    def convert(cls, prepared_loader: DataLoaderShard, begin_pass: Callable[[], _Pass]) -> _Loader:
+    def convert(cls, prepared_loader: DataLoaderShard, begin_pass: Callable[[], bool]) -> _Loader:
         """Returns a loader of this class with all attributes of ``prepared_loader``."""
         loader: _Loader = cls.__new__(cls)
         loader.__dict__.update(vars(prepared_loader), begin_pass=begin_pass)
@@ -275,13 +255,11 @@ class _Loader(DataLoaderShard):  # type: ignore[misc]
 
     def __iter__(self) -> Iterator[object]:
         """Yields the batches of one pass; in training each is followed by those of any extra steps."""
-        this_pass = self.begin_pass()
-        self.evaluates = this_pass.evaluates
+        self.evaluates = self.begin_pass()
         if self.evaluates and self.stream_evaluation is not None:
             yield from self.stream_evaluation.read(self)
             return
-        batches = super().__iter__() if this_pass.batches is None else this_pass.batches
-        for position, batch in enumerate(batches):
+        for position, batch in enumerate(super().__iter__()):
             self.position = position
             yield batch
             if self.extra_batches is not None and not self.evaluates:

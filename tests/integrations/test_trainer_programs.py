@@ -169,8 +169,8 @@ def test_streams_with_files_of_unequal_length_give_the_batches_of_ddp() -> None:
     assert attached == plain
 
 
-def evaluated_in_a_loop(rank: int) -> Any:
-    accelerator, model, optimizer = prepared()
+def evaluated_in_a_loop(rank: int, own_data: bool | None) -> Any:
+    accelerator, model, optimizer = prepared(LINE | {"own_data": own_data})
     loader = accelerator.prepare(DataLoader(uneven_files().with_format("torch"), 4))
     for step, _ in enumerate(loader):
         take_step(accelerator, model, optimizer, step)
@@ -179,8 +179,9 @@ def evaluated_in_a_loop(rank: int) -> Any:
     return step, ids, weights(model)
 
 
-def test_a_loop_evaluates_the_shared_model_on_each_example_of_a_stream_once() -> None:
-    first, second = at_ranks(evaluated_in_a_loop)
+@pytest.mark.parametrize("own_data", [None, False])
+def test_a_loop_evaluates_the_shared_model_on_each_example_of_a_stream_once(own_data: bool | None) -> None:
+    first, second = at_ranks(evaluated_in_a_loop, own_data)
     assert first.found == second.found
     assert first.found[:2] == (1, [*range(300, 303), *range(900, 909)])
     assert first.warned == ""
