@@ -95,6 +95,18 @@ def test_the_older_entrance_refuses_unequal_batches():
     direct(run_machines, with_older_trainer, (1, 1), {})
 
 
+def with_older_machine(rank):
+    from accelerate import Accelerator
+
+    members = dance.Members.per_machine()
+    with pytest.raises(ValueError, match=r"this machine has 2 ranks.*from_env"):
+        dance.integrations.attach(Accelerator(cpu=True), members=members)
+
+
+def test_the_older_entrance_refuses_a_machine_of_several_ranks():
+    direct(run_machines, with_older_machine, (2,), {})
+
+
 def lose_and_return(launcher):
     saving = {"save_strategy": "steps", "save_steps": 2, "load_best_model_at_end": True}
     saving |= {"max_steps": -1, "num_train_epochs": STEPS / 15}  # 240 examples, 16 in a step

@@ -55,6 +55,11 @@ class Options:
         parse_codec(parsed.codec)
         if not isinstance(parsed.members, Members):
             raise ValueError(f"attach: expected members such as Members.from_env(), got {parsed.members!r}")
+        if parsed.members.machine.size > 1:  # a `Schedule` would give all of them the same batches
+            raise ValueError(
+                f"attach: each process is a node here, but this machine has {parsed.members.machine.size} "
+                "ranks; pass Members.from_env(), or call dance.attach"
+            )
         if parsed.own_data not in (None, True, False):
             raise ValueError(f"attach: expected own_data to be True, False or None, got {parsed.own_data!r}")
         if parsed.equal_buffers not in (True, False):

@@ -25,11 +25,6 @@ class ScheduledNode(Node):
     def __init__(
         self, options: Options, model: nn.Module, optimizers: Sequence[Optimizer], slot_length: int
     ) -> None:
-        if options.members.machine.size > 1:
-            raise ValueError(
-                f"attach: each process is a node here, but this machine has {options.members.machine.size} "
-                "ranks; pass Members.from_env(), or call dance.attach"
-            )
         super().__init__(options, model, optimizers, slot_length)
         self._schedule = Schedule(slot_length, self._find_source)
         self.run.register(dance_schedule=self._schedule)
