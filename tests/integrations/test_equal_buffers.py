@@ -20,6 +20,7 @@ def train(rank, port, options):
     members = Members(dist.TCPStore("127.0.0.1", port), rank, range(2), timeout_s=SILENCE_S)
     torch.manual_seed(rank)
     model = nn.BatchNorm1d(CHANNELS)
+    model.register_buffer("mask", torch.ones(CHANNELS, CHANNELS).tril())
     sgd = torch.optim.SGD(model.parameters(), 0.1)
     node = ScheduledNode(Options.parse("sign", {"members": members, **options}), model, [sgd], 1)
     totals = []
@@ -40,4 +41,5 @@ def test_buffers_travel_in_every_step_unless_the_script_declines(options, are_se
     store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     (nbytes, mean), (_, other_mean) = run_ranks(train, 2, store.port, options)
     assert (nbytes > BUFFER_NBYTES) == are_sent
+    assert nbytes < CHANNELS * CHANNELS  # a quarter of the mask, which is constant and so never travels
     assert torch.equal(mean, other_mean) == are_sent

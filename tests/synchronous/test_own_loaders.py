@@ -299,3 +299,19 @@ def divide_epochs(rank):
 
 def test_batches_have_a_length_and_end_their_workers():
     direct(run_machines, divide_epochs, (1, 1), {})
+
+
+def keep_workers(rank):
+    run, learn = join(rank)
+    loader = DataLoader(range(6), 2, num_workers=2, persistent_workers=True, multiprocessing_context="fork")
+    workers = []
+    for _ in run.epochs(3):
+        for _ in run.enumerate(loader):
+            learn()
+        workers.append({child.pid for child in multiprocessing.active_children()})
+    assert len(workers[0]) == 2
+    assert workers == [workers[0]] * 3
+
+
+def test_the_persistent_workers_of_a_rank_start_once():
+    direct(run_machines, keep_workers, (1, 1), {})
