@@ -37,7 +37,7 @@ def attach(
     by the step and ``members.node``, and save at every node.
 
     Args:
-        model: The model, which needs no DDP wrapper.
+        model: The model, which needs no DDP wrapper. A ModuleList or ModuleDict is one model too.
         optimizer: Its optimizer, or a list of them.
         members: The nodes of the run, such as ``Members.from_env()``.
         codec: "lowrank", "lowrank:bits=0.25", "none", or a codec such as "int8".
@@ -63,4 +63,4 @@ def attach(
     """
     quorum = Quorum(min_nodes=choose_min_nodes(min_nodes, "min_ranks", min_ranks), wait_s=wait_s, save=save)
     optimizers = list(optimizer) if isinstance(optimizer, Sequence) else [optimizer]
-    return join_run(model, optimizers, members, codec, look_ahead, quorum, equal_buffers=False)
+    return join_run(model, optimizers, members, codec, look_ahead, quorum, equal_buffers=False, as_one=True)

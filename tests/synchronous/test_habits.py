@@ -222,3 +222,26 @@ def test_a_state_that_cannot_be_sent_ends_the_new_node_and_not_the_run():
     assert "['end']['note'] is a Fraction" in str(error)
     assert any("no node can join or return" in message for message in messages)
     assert first == second
+
+
+def train_own_head(port, node, say, hear):
+    hear()
+    heads = nn.ModuleList(nn.Linear(1, 1, bias=False) for _ in PAIR)
+    nn.utils.vector_to_parameters(torch.zeros(2), heads.parameters())
+    optimizer = torch.optim.SGD(heads.parameters(), 1.0)
+    run = dance.synchronous.attach(heads, optimizer, members=make_members(port, node), codec="none")
+    state = run.state_dict()
+    averagers = state["node"][0]["lockstep"]["method"]["averagers"]
+    averagers["model 0"] = averagers["model 1"] = averagers.pop("the model")  # as `dance.attach` has them
+    with pytest.raises(ValueError, match="attach function that has saved it"):
+        run.load_state_dict(state)
+    for _ in run.steps(1):
+        heads[node](torch.full((1,), 1.0 + node)).backward()
+        optimizer.step()
+    run.close()
+    say([head.weight.item() for head in heads])
+
+
+def test_a_list_of_heads_is_one_model_of_which_each_node_may_use_another_part():
+    with running(dict.fromkeys(PAIR, ()), train_own_head) as nodes:
+        assert list(nodes.next(*PAIR)) == [[-0.5, -1.0]] * 2

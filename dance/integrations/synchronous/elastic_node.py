@@ -15,6 +15,7 @@ class ElasticNode(Node):
     """One rank of a machine. The machines divide the examples of one dataset, in batches of any size."""
 
     follows_world = True
+    takes_models_as_one = False
     _reader: QueueReader | None = None
 
     @property

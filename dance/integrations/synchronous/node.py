@@ -78,6 +78,7 @@ class Node(ABC):
     """
 
     follows_world = False  # whether the collectives of a `World` know the steps of its run
+    takes_models_as_one = True  # or else each model of an Accelerator has its own rounds
 
     def __init__(
         self, options: Options, model: nn.Module, optimizers: Sequence[Optimizer], slot_length: int
@@ -90,6 +91,7 @@ class Node(ABC):
             options.look_ahead,
             Quorum(min_nodes=options.min_nodes, wait_s=options.wait_s, save=options.save),
             equal_buffers=options.equal_buffers,
+            as_one=self.takes_models_as_one,
         )
         self.worker = self.run.worker
         self._number = options.members.node

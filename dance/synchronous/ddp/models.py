@@ -60,9 +60,14 @@ def check_arguments(model: nn.Module, optimizers: Sequence[object], members: obj
             )
 
 
-def find_models(model: nn.Module, optimizers: Sequence[Optimizer]) -> Models:
-    """Each entry of a ModuleList or ModuleDict is a model of its own, like a separate DDP module."""
+def find_models(model: nn.Module, optimizers: Sequence[Optimizer], *, as_one: bool = False) -> Models:
+    """Each entry of a ModuleList or ModuleDict is a model of its own, like a separate DDP module.
+
+    With ``as_one`` they are parts of one model instead, such as heads of which each rank uses another.
+    """
     is_container = type(model) in (nn.ModuleList, nn.ModuleDict)
+    if as_one and len(list(model.children())) > 1:
+        is_container = False
     modules = [_strip_compiler(each) for each in (model.children() if is_container else [model])]
     if not modules:
         raise ValueError("attach: expected at least one model, got none")

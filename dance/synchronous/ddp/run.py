@@ -47,13 +47,14 @@ def join_run(
     quorum: Quorum,
     *,
     equal_buffers: bool = True,
+    as_one: bool = False,
 ) -> ElasticRun:
     """Checks the arguments of any `attach` with members, joins the run, and says what it does."""
     check_arguments(model, optimizers, members)
     settings = parse_codec(codec)
     if look_ahead is None:
         look_ahead = "auto" if isinstance(settings, LowRankCodec) else 0
-    models = find_models(model, optimizers)
+    models = find_models(model, optimizers, as_one=as_one)
     worker = Worker(
         models, optimizers, members, settings, LookAhead(look_ahead), quorum, equal_buffers=equal_buffers
     )

@@ -428,6 +428,12 @@ class Worker:
                 "attach: this state is of a further rank of a machine, and has no gradients; save that of "
                 "the rank with LOCAL_RANK 0"
             )
+        saved_groups = list(lockstep_state["method"]["averagers"])
+        if saved_groups != list(self.models.params):
+            raise ValueError(
+                f"attach: this state has the gradients of {saved_groups}, but the run those of "
+                f"{list(self.models.params)}; pass the same models to the attach function that has saved it"
+            )
         lockstep = self._loop.lockstep
         if lockstep.team.has_joined:
             lockstep.team.refuse_newer_step(lockstep_state["method"]["step"], self.state.step)
