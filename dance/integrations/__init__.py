@@ -10,6 +10,7 @@ and `compress_all` for any torch.distributed program.
     own_data, fingerprints, division     which ranks have the same data, and how they divide it
     extra_batches, stream_evaluation     the batches of extra steps, and evaluation on unequal streams
     streams, turns                       the shares of a stream, and the order in which nodes read their data
+    announcements                        what nodes tell each other of their data
     members                              a node's trainer and the main process
     accelerate_members                   its part for an Accelerator; `transformers_members` is for a Trainer
     module_alias                         ``model.module`` of a model without DDP
@@ -69,8 +70,9 @@ def attach(
 ) -> Attachment:
     """Makes ``trainer`` compress its gradients or, with ``every``, run local SGD.
 
-    Call it at all ranks before training starts. Checkpoints then hold the model that all ranks share, and
-    beside it a file of each rank's own state. In a single process it changes nothing.
+    Call it at all ranks before training starts, and before an Accelerator's ``prepare``. Checkpoints then
+    hold the model that all ranks share, and beside it a file of each rank's own state. In a single process it
+    changes nothing.
 
     The trainer's log gets ``dance/bytes_sent``, ``dance/ddp_bytes`` and the estimates of the link, and under
     local SGD also ``dance/wait_s`` and ``dance/drift``. The logger "dance.integrations" prints a summary at
