@@ -14,19 +14,19 @@ import gc
 import json
 import os
 import signal
-import socket
 import subprocess
 import sys
 import traceback
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from importlib import import_module
 from pathlib import Path
+from typing import Any
 
 from dance.base import launch
 from dance.base.launch import Process, make_child_command, run_child, supervise
-from dance.base.rendezvous import serve_store
 
 
 class _Fork:
@@ -60,10 +60,6 @@ class _Fork:
         self.send_signal(signal.SIGKILL)
 
 
-def _make_rank_env(rank: int) -> dict[str, str]:
-    return {"RANK": str(rank), "LOCAL_RANK": str(rank)}
-
-
 def run_forks(report: Path, restarts: int, module: str, arguments: Sequence[str]) -> None:
     """Calls ``module.preload(*arguments)``, which must start no threads, and then runs that module."""
     gc.disable()  # imports make many objects, and hardly any garbage
@@ -82,7 +78,7 @@ def run_forks(report: Path, restarts: int, module: str, arguments: Sequence[str]
             pid = os.fork()
         if pid == 0:
             os.setsid()
-            os.environ.update(_make_rank_env(rank))
+            os.environ.update(launch.make_rank_env(rank))
             run_child(str(parent_pid), module, *arguments)
             return
         forks[rank] = _Fork(pid)
@@ -92,7 +88,7 @@ def run_forks(report: Path, restarts: int, module: str, arguments: Sequence[str]
         if rank in forks:
             return forks.pop(rank)
         command = make_child_command(module, arguments)
-        environment = os.environ | _make_rank_env(rank)
+        environment = os.environ | launch.make_rank_env(rank)
         return subprocess.Popen(command, env=environment, close_fds=False, start_new_session=True)
 
     exit_codes, _ = supervise(start, count, lambda: None, restarts)
@@ -130,31 +126,14 @@ def _flush_streams() -> None:
             stream.flush()
 
 
-def launch_here(
-    work: Callable[[], int],
-    *,
-    num_processes: int,
-    threads: int = 1,
-    files: Sequence[int] = (),
-    environment: Mapping[str, str] | None = None,
-    poll: Callable[[], None] = lambda: None,
-    restarts: int = 0,
-) -> bool:
+def launch_here(work: Callable[[], int], **options: Any) -> bool:
     """Like `launch`, but each rank is a `fork` of this process, and so has its imports and all its files."""
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        store = serve_store(server)
-    variables = launch.make_torchrun_env(store.port, num_processes, num_processes, threads)
 
-    def start(rank: int) -> Process:
-        def run_rank() -> int:
-            os.environ.update(variables | _make_rank_env(rank), **environment or {})
-            return work()
+    def run_rank(variables: Mapping[str, str]) -> int:
+        os.environ.update(variables)
+        return work()
 
-        return fork(run_rank)
-
-    oom_kills_at_start = launch.read_oom_kills()
-    exit_codes, received_signals = supervise(start, num_processes, poll, restarts)
-    return launch.check_exit_codes(exit_codes, received_signals, oom_kills_at_start, launch.MEMORY_ADVICE)
+    return launch.Ranks(**options).run(lambda variables: fork(partial(run_rank, variables)))
 
 
 if __name__ == "__main__":

@@ -17,6 +17,8 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -71,76 +73,74 @@ def make_child_command(module: str, arguments: Sequence[str]) -> list[str]:
     return [sys.executable, "-c", _BOOTSTRAP, import_root, str(os.getpid()), module, *arguments]
 
 
-def launch(
-    module: str,
-    arguments: Sequence[str],
-    *,
-    num_processes: int,
-    threads: int = 1,
-    files: Sequence[int] = (),
-    environment: Mapping[str, str] | None = None,
-    poll: Callable[[], None] = lambda: None,
-    restarts: int = 0,
-    memory_advice: str = MEMORY_ADVICE,
-) -> bool:
+@dataclass(frozen=True, kw_only=True)
+class Ranks:
+    """The options of a launch.
+
+    Attributes:
+        num_processes: The number of ranks, which get torchrun's variables (RANK, WORLD_SIZE and so on).
+        threads: Those of each.
+        files: Open ones, which they inherit.
+        environment: Further variables.
+        poll: Is called many times per second, and once after they have ended.
+        restarts: How often one is started again that another signal than a stop has killed.
+        memory_advice: Is added to the error if the kernel has run out of memory.
+    """
+
+    num_processes: int
+    threads: int = 1
+    files: Sequence[int] = ()
+    environment: Mapping[str, str] | None = None
+    poll: Callable[[], None] = lambda: None
+    restarts: int = 0
+    memory_advice: str = MEMORY_ADVICE
+
+    def run(self, start: Callable[[dict[str, str]], Process], report: Path | None = None) -> bool:
+        """Serves the store, and supervises the processes that ``start`` makes with a rank's variables.
+
+        With a ``report`` a single process supervises all ranks, and writes their exit codes there.
+        """
+        with socket.create_server(("127.0.0.1", 0)) as server:  # IPv4: its loopback address needs no DNS
+            store = serve_store(server)
+        variables = make_torchrun_env(store.port, self.num_processes, self.num_processes, self.threads)
+        variables.update(self.environment or {})
+        count, restarts = (self.num_processes, self.restarts) if report is None else (1, 0)
+        oom_kills_at_start = read_oom_kills()
+        exit_codes, received_signals = supervise(
+            lambda rank: start(variables | make_rank_env(rank)), count, self.poll, restarts
+        )
+        if report is not None and report.exists():
+            exit_codes = dict(enumerate(json.loads(report.read_text())))
+        return check_exit_codes(exit_codes, received_signals, oom_kills_at_start, self.memory_advice)
+
+
+def make_rank_env(rank: int) -> dict[str, str]:
+    return {"RANK": str(rank), "LOCAL_RANK": str(rank)}
+
+
+def launch(module: str, arguments: Sequence[str], **options: Any) -> bool:
     """Runs `python -m module arguments` in local processes; returns whether Ctrl-C or a signal ended them.
 
-    The processes get torchrun's variables (RANK, WORLD_SIZE and so on) and those of `environment`, share this
-    terminal and inherit the open `files`. SIGINT, SIGTERM and SIGHUP are forwarded to them. `poll` is called
-    many times per second, and once after they have ended. A process killed by any other signal is restarted
-    up to `restarts` times, unless the launcher was told to stop.
-    Raises NonFiniteError if training diverged in one of them, DanceError if one failed.
+    The ``options`` are those of `Ranks`. The processes share this terminal, and SIGINT, SIGTERM and SIGHUP
+    are forwarded to them. Raises NonFiniteError if training diverged in one, and DanceError if one failed.
     """
-    with socket.create_server(("127.0.0.1", 0)) as server:  # IPv4: its loopback address needs no DNS
-        store = serve_store(server)
-    shared_environment = {
-        **os.environ,
-        **make_torchrun_env(store.port, num_processes, num_processes, threads),
-    }
-
-    def start(rank: int) -> subprocess.Popen[bytes]:
-        return subprocess.Popen(
-            make_child_command(module, arguments),
-            env={**shared_environment, "RANK": str(rank), "LOCAL_RANK": str(rank), **(environment or {})},
-            pass_fds=files,
-            start_new_session=True,  # so that Ctrl-C arrives only once, forwarded by this process
-        )
-
-    oom_kills_at_start = read_oom_kills()
-    exit_codes, received_signals = supervise(start, num_processes, poll, restarts)
-    return check_exit_codes(exit_codes, received_signals, oom_kills_at_start, memory_advice)
+    ranks = Ranks(**options)
+    return ranks.run(partial(_start_child, make_child_command(module, arguments), ranks.files))
 
 
-def launch_forks(
-    module: str,
-    arguments: Sequence[str],
-    *,
-    num_processes: int,
-    threads: int = 1,
-    files: Sequence[int] = (),
-    environment: Mapping[str, str] | None = None,
-    poll: Callable[[], None] = lambda: None,
-    restarts: int = 0,
-    memory_advice: str = MEMORY_ADVICE,
-) -> bool:
+def launch_forks(module: str, arguments: Sequence[str], **options: Any) -> bool:
     """Like `launch`, for processes without a GPU, which share one start: see `dance.base.forking`."""
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        store = serve_store(server)
-    variables = os.environ | make_torchrun_env(store.port, num_processes, num_processes, threads)
-    variables.update(environment or {}, RANK="0", LOCAL_RANK="0")
-    oom_kills_at_start = read_oom_kills()
+    ranks = Ranks(**options)
     with tempfile.TemporaryDirectory() as folder:
         report = Path(folder, "exit_codes.json")
-        command = make_child_command("dance.base.forking", [str(report), str(restarts), module, *arguments])
-        exit_codes, received_signals = supervise(
-            lambda _: subprocess.Popen(command, env=variables, pass_fds=files, start_new_session=True),
-            1,
-            poll,
-            0,
-        )
-        if report.exists():
-            exit_codes = dict(enumerate(json.loads(report.read_text())))
-    return check_exit_codes(exit_codes, received_signals, oom_kills_at_start, memory_advice)
+        arguments = [str(report), str(ranks.restarts), module, *arguments]
+        command = make_child_command("dance.base.forking", arguments)
+        return ranks.run(partial(_start_child, command, ranks.files), report)
+
+
+def _start_child(command: Sequence[str], files: Sequence[int], variables: Mapping[str, str]) -> Process:
+    """It has a session of its own, so that Ctrl-C arrives only once, forwarded by this process."""
+    return subprocess.Popen(command, env={**os.environ, **variables}, pass_fds=files, start_new_session=True)
 
 
 def check_exit_codes(

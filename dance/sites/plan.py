@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
@@ -11,7 +11,12 @@ from typing import Any
 from dance.base.records import convert
 from dance.errors import DanceError
 
-FIT_SETTINGS = "fit"  # the only key in the settings of `dance fit`
+# How a site takes part, by the hub's program.
+_COMMANDS = {
+    "fit": "dance fit FOLDER --invitation FILE",
+    "train": "dance train --invitation FILE",
+    "join": "dance join FILE PROGRAM",
+}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -21,7 +26,8 @@ class Plan:
     ranks: Sequence[str] = ()
     """The site of each rank. Once a run has started, ranks are only added."""
     withdrawn: Sequence[str] = ()
-    settings: Mapping[str, Any] = field(default_factory=dict)
+    settings: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    """Those of `dance fit` under the key "fit", or those of `dance train` under "train"."""
     resumes: bool = False
     started: bool = False
     closed: bool = False
@@ -34,13 +40,16 @@ class Plan:
         """Returns whether the processes that the site ``name`` has started for ``before`` can continue."""
         return self.ranks_of(name) == before.ranks_of(name) and self.settings == before.settings
 
-    def describe_command(self) -> str:
-        """Returns the remedy for a site that has come with another command than the hub."""
-        if FIT_SETTINGS in self.settings:
-            return "the hub runs `dance fit`; take part with `dance fit FOLDER --invitation FILE`"
-        if self.settings:
-            return "the hub runs `dance train`; take part with `dance train --invitation FILE`"
-        return "the hub runs `dance join`; take part with `dance join FILE PROGRAM`"
+    def read_settings(self, program: str, allowed_names: Collection[str]) -> Mapping[str, Any]:
+        """Returns the hub's settings. Raises ValueError if it runs another program, or sends other names."""
+        hub_program = next(filter(self.settings.__contains__, _COMMANDS), "join")
+        if hub_program != program:
+            raise ValueError(f"the hub runs `dance {hub_program}`; take part with `{_COMMANDS[hub_program]}`")
+        settings = self.settings.get(program, {})
+        for name in settings:
+            if name not in allowed_names:
+                raise ValueError(f"the hub has sent {name!r}, which sites refuse; compare the versions")
+        return settings
 
     def line(self) -> bytes:
         return json.dumps(asdict(self)).encode() + b"\n"
@@ -82,14 +91,13 @@ class Job:
         """Returns the number of processes of a site whose invitation has ``invited`` ranks."""
         return invited
 
-    def settings(self, ranks: Sequence[str]) -> Mapping[str, Any]:
+    def settings(self, ranks: Sequence[str]) -> Mapping[str, Mapping[str, Any]]:
         """Returns, at the hub, the settings that are sent to all sites."""
         return {}
 
     def check(self, plan: Plan) -> None:
         """Raises ValueError or DanceError if this site cannot, or must not, take part."""
-        if plan.settings:
-            raise ValueError(plan.describe_command())
+        plan.read_settings("join", ())
 
     def begin(self, plan: Plan, folder: Path) -> Sequence[str]:
         """Returns ``-m MODULE`` and its arguments for the ranks; ``folder`` is private and temporary."""

@@ -20,7 +20,7 @@ from dance.gan import AcganConfig, RunConfig
 from dance.gan.builtin.config.named_settings import list_given
 from dance.gan.builtin.launch.agreement import check_data, follow_plan
 from dance.gan.builtin.launch.hub_settings import list_shared_settings
-from dance.gan.builtin.meeting import Meeting, Plan
+from dance.gan.builtin.meeting import Plan, RunMeeting
 from dance.gan.builtin.stopping import Stop
 from dance.local_sgd import LocalSGD
 
@@ -48,7 +48,7 @@ def _meet_with_another_version(rank: int) -> str:
             patched.setenv(name, str(value))
         if rank == 0:
             patched.setattr(dance, "__version__", "9.9")
-        with Stop() as stop, Meeting(stop, HANGS_S) as meeting:
+        with Stop() as stop, RunMeeting(stop, HANGS_S) as meeting:
             with pytest.raises(VersionError) as error:
                 meeting.agree(Plan("run", False, {}))
             torch.distributed.barrier()

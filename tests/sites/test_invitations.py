@@ -5,9 +5,8 @@ from __future__ import annotations
 import json
 import re
 import stat
-from dataclasses import fields
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 import pytest
 import torch
@@ -18,7 +17,10 @@ from dance.base import site_names
 from dance.cli import main
 from dance.errors import DanceError
 from dance.gan.builtin.config import RunConfig
-from dance.gan.builtin.launch.invited import SHARED, HubJob, SiteJob, make_job
+from dance.gan.builtin.config.named_settings import setting_types
+from dance.gan.builtin.config.settings import CODEC_KINDS
+from dance.gan.builtin.launch.hub_settings import INVITED_SETTINGS
+from dance.gan.builtin.launch.invited import HubJob, SiteJob, make_job
 from dance.gan.one_shot.private.masks import Masks, sum_masked
 from dance.sites import invitation
 from dance.sites.plan import Plan
@@ -186,17 +188,25 @@ def site(**settings: Any) -> SiteJob:
     return SiteJob(RunConfig(data="photos", **settings), {"data", *settings})
 
 
-def test_every_setting_is_shared_or_known_to_stay_local() -> None:
-    local = {"data", "partition", "out", "resume", "public_test"}
-    local |= {"threads", "device", "timeout"}
-    simulated = {"simulate", "links", "compute", "stragglers", "stack"}
-    assert {each.name for each in fields(RunConfig)} - {*SHARED} == local | simulated
+def test_a_site_takes_no_free_text_that_could_be_a_path() -> None:
+    """`validate` limits these to names. A new setting of free text must be added here, or stay local."""
+    texts = {name for name in INVITED_SETTINGS if str in (hint := setting_types()[name], *get_args(hint))}
+    codecs = {"codec", *(f"codecs.{kind}" for kind in CODEC_KINDS)}
+    assert texts == {"model", "generator", "discriminator", "topology", *codecs}
+
+
+@pytest.mark.parametrize(
+    ("settings", "command"), [({}, "dance join FILE"), ({"fit": {"steps": 5}}, "dance fit FOLDER")]
+)
+def test_a_site_with_another_program_is_told_the_hubs(settings: dict[str, Any], command: str) -> None:
+    with pytest.raises(ValueError, match=f"take part with `{command}"):
+        site().check(Plan(settings=settings))
 
 
 def test_the_hub_says_that_it_ignores_the_number_of_nodes(capfd: pytest.CaptureFixture[str]) -> None:
     hub = invitation.read(invitation.create(Path("keys"), ADDRESS, ["a", "b"], {})["hub"])
     job = make_job(RunConfig(d_nodes=5), ["d_nodes"], hub)
-    assert job.settings(["hub", "a", "b"])["d_nodes"] == 2
+    assert job.settings(["hub", "a", "b"])["train"]["d_nodes"] == 2
     assert "--d-nodes has no effect" in "".join(capfd.readouterr())
 
 
@@ -225,11 +235,11 @@ def test_a_site_takes_the_settings_and_keeps_its_paths() -> None:
 )
 def test_a_site_refuses_paths_code_and_other_types(sent: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match=next(iter(sent))):
-        site().config_for(Plan(settings={"rounds": 1, **sent}))
+        site().config_for(Plan(settings={"train": {"rounds": 1, **sent}}))
 
 
 def test_code_runs_only_where_the_site_names_it_too() -> None:
-    plan = Plan(settings={"generator": "module:function"})
+    plan = Plan(settings={"train": {"generator": "module:function"}})
     assert site(generator="module:function").config_for(plan).generator == "module:function"
 
 

@@ -22,7 +22,7 @@ def session_of(config: RunConfig, parts: Sequence[NodeData]) -> Session:
 
 
 def gather_objects(value: object) -> list[Any]:
-    """Does the work of `Meeting.gather` in the default process group."""
+    """Does the work of `RunMeeting.gather` in the default process group."""
     values: list[Any] = [None] * dist.get_world_size()
     dist.all_gather_object(values, value)
     return values

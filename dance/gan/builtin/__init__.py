@@ -8,7 +8,7 @@
     step, d_node, painting       one round of a GAN
     optimizers                   its optimizers, and the moving average
     session, pauses              what a process knows of its run, and its reports between two epochs
-    meeting, notices, stopping   how the processes agree on the run, and stop it together
+    meeting, stopping            how the processes agree on the run, and stop it together
     output, compare              the run's folder and its generator, and comparisons of runs
     config, process              the settings, and a process's device and terminal
     models, data                 networks, and the nodes' images

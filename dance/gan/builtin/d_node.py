@@ -80,7 +80,7 @@ class DNode:
         self.node = batches.node
         self.device = node_device(config)
         self.batches = replace(batches, device=self.device)
-        shape = batches.images.shape[1:]
+        shape = batches.data.shape[1:]
         self.discriminator = build_discriminator(config, shape, self.device)
         _, self._rate = config.learning_rates()
         self.optimizer = make_optimizer(config.d_optimizer, self.discriminator, self._rate, config)

@@ -1,4 +1,4 @@
-"""The processes of a run meet at its store: the hub posts a plan, and all follow each other's signs of life.
+"""The meeting of `dance train` lasts for the run: the hub posts a plan, and all give signs of life.
 
 A process that is started again finds the plan and all that was gathered, so it takes the same steps as at
 first. A plan is *open* until a node has stopped or failed, or the hub is done.
@@ -14,38 +14,26 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass
-from datetime import timedelta
-from itertools import count
+from functools import partial
 from typing import Annotated, Any
 
-import torch
-import torch.distributed as dist
 from msgspec import Meta
-from torch import Tensor
 
 import dance
-from dance.base.launch import check_launcher_variables, is_orphaned
+from dance.base.launch import is_orphaned
 from dance.base.records import convert
-from dance.base.site_names import get_withdrawn_ranks
 from dance.distributed.groups.settings_check import make_version_error
-from dance.distributed.groups.torch_internals import Store, TCPStore, get_store
-from dance.distributed.members import Members, listens, without_store_logging
-from dance.errors import DanceError, NonFiniteError, PeerError, RunEndedError
+from dance.distributed.members import Members, without_store_logging
+from dance.errors import DanceError, PeerError, RunEndedError
 from dance.gan.builtin.config import HUB
-from dance.gan.builtin.data.folders import Gather
-from dance.gan.builtin.notices import Notices
 from dance.gan.builtin.output.commands import RUN
 from dance.gan.builtin.process import say
 from dance.gan.builtin.stopping import Stop
+from dance.gan.common.meeting import Meeting
 
 SILENT_S = 10.0  # without a sign of life, after which nobody waits for a node that is not needed
 _BEAT_S = 0.5
 _ANSWER_S = 5.0  # for the rounds that the others have begun; Docker kills 10 s after its signal
-_FIRST_POLL_S = 0.01
-_LAST_POLL_S = 0.25
-_LONG_WAIT_S = 10.0  # after which a node says what it waits for
-_NUM_PROJECTIONS = 4
-_DIVERGED = "training has diverged"
 
 
 @dataclass(frozen=True)
@@ -58,48 +46,24 @@ class Plan:
     launch_id: str = ""
 
 
-class Meeting:
-    """This process's part. Leaving its block tells the others of an error, or else waits for the hub's end.
+class RunMeeting(Meeting):
+    """Leaving its block without an error waits for the hub's end.
 
     Attributes:
-        members: None in a process group that the script has made, whose run ends with a lost node.
-        is_needed: Whether the others must end if this node fails.
         is_returning: Whether the training had begun before this process came.
         rounds_done: This node's progress, which its signs of life carry.
     """
 
     def __init__(self, stop: Stop, timeout_s: float) -> None:
-        check_launcher_variables()
-        self.node = int(os.environ["RANK"])
-        self.num_nodes = int(os.environ["WORLD_SIZE"])
-        self.nodes = sorted(set(range(self.num_nodes)) - get_withdrawn_ranks() | {self.node})
-        self.timeout_s = timeout_s
-        self.is_needed = True
+        super().__init__(timeout_s, "raise --timeout")
         self.is_returning = False
         self.rounds_done = 0
-        self.members: Members | None = None
         self._stop = stop
-        self._launch_id = ""
         self._num_gathers = 0
         self._last_round: int | None = None
         self._lock = threading.Lock()
-        self._failure: str | None = None
         self._beats: dict[int, tuple[bytes | None, float]] = {}  # the latest of a node, and when it was new
         self._is_closed = threading.Event()
-        self._notices = Notices(get_store() if dist.is_initialized() else self._join_store())
-
-    def _join_store(self) -> Store:
-        address = os.environ["MASTER_ADDR"]
-        port = int(os.environ["MASTER_PORT"])
-        if self.node != HUB:
-            self.wait_for(lambda: listens(address, port, _LONG_WAIT_S), f"node {HUB} at {address}:{port}")
-        with without_store_logging():
-            self.members = Members.from_env()
-            timeout = timedelta(seconds=self.timeout_s)
-            return TCPStore(address, port, is_master=False, wait_for_workers=False, timeout=timeout)
-
-    def __enter__(self) -> Meeting:
-        return self
 
     def __exit__(self, _: object, error: BaseException | None, __: object) -> bool:
         self._is_closed.set()
@@ -114,42 +78,35 @@ class Meeting:
         return isinstance(error, RunEndedError)
 
     def _leave(self, error: BaseException | None) -> None:
-        if isinstance(error, (KeyboardInterrupt, PeerError)) and (failure := self._read_failure()):
-            raise (NonFiniteError if _DIVERGED in failure else PeerError)(failure) from PeerError(failure)
+        self._repeat_failure(error)
         if self._stop.is_requested:
             self.post("stop", b"yes")
             if isinstance(error, PeerError):  # The others have obeyed at once.
                 raise KeyboardInterrupt from None
-        if isinstance(error, NonFiniteError):
-            self.post("failure", str(error).encode())
-        elif isinstance(error, Exception) and (self.is_needed or self.node == HUB):
-            # Other messages may name real images.
-            reason = error if isinstance(error, SharedError) else "its own terminal says why"
-            self.post("failure", f"node {self.node} has ended: {reason}".encode())
+        self._post_failure(error)
         if self.node == HUB:
             self.post("done", b"yes")
         elif error is None:  # A launcher would not wait for the hub's files.
             while not self.read("done") and self.measure_silence_s(HUB) < SILENT_S and not is_orphaned():
-                time.sleep(_LAST_POLL_S)
+                time.sleep(_BEAT_S / 2)
 
     def agree(self, proposal: Plan) -> Plan:
         """Returns the open plan, or else the hub's ``proposal``. Raises RunEndedError if it is too late."""
         self._notices.post(f"version/{self.node}", dance.__version__.encode())
         if self.node == HUB:
             # At a restarted store, the nodes of a run in progress post its plan before their versions.
-            self._collect(lambda node: self._notices.read(f"version/{node}"), "version", keeps=False)
+            self._collect("version")
             if self._read_open_plan() is None:
                 fields = asdict(proposal) | {"launch_id": secrets.token_hex(8)}
                 self._notices.post("plan", json.dumps(fields).encode())
-        self.wait_for(self._read_open_plan, f"node {HUB}")
-        text = self._notices.read("plan") or b"{}"
+        text = self.wait_for(self._read_open_plan, f"node {HUB}")
         plan = convert(json.loads(text), Plan)
         self._notices.keep("plan", text)
         self._launch_id = plan.launch_id
         self.is_returning = self.read("begun") is not None
         self.is_needed = not self.is_returning
         threading.Thread(target=self._watch, name="dance-meeting", daemon=True).start()
-        versions = self._collect(lambda node: self._notices.read(f"version/{node}"), "version", keeps=True)
+        versions = self._collect("version")
         if len(set(versions.values())) > 1:
             listing = ", ".join(f"{version.decode()} at node {node}" for node, version in versions.items())
             raise make_version_error(listing, "node")
@@ -183,12 +140,6 @@ class Meeting:
             raise RunEndedError(f"the run has ended without node {self.node}")
         return None
 
-    def post(self, key: str, value: bytes) -> None:
-        self._notices.post(f"{self._launch_id}/{key}", value)
-
-    def read(self, key: str) -> bytes | None:
-        return self._notices.read(f"{self._launch_id}/{key}")
-
     def gather(self, value: object) -> list[Any]:
         """Returns the JSON values of all nodes. A withdrawn node may have that of the last one."""
         key = f"gather/{self._num_gathers}"
@@ -200,40 +151,19 @@ class Meeting:
                 "the run and resume it"
             )
         self.post(f"{key}/{self.node}", text)
-        texts = self._collect(lambda node: self.read(f"{key}/{node}"), f"{self._launch_id}/{key}", keeps=True)
+        texts = self._collect(f"{self._launch_id}/{key}")
         last_text = texts[self.nodes[-1]]
         rows = [texts.get(node) or self.read(f"{key}/{node}") or last_text for node in range(self.num_nodes)]
         return list(map(json.loads, rows))
 
-    def _collect(self, read: Callable[[int], bytes | None], key: str, *, keeps: bool) -> dict[int, bytes]:
+    def _collect(self, key: str) -> dict[int, bytes]:
+        """Waits for a notice of each node. Once there is a plan, it keeps them for a restarted store."""
         texts = {}
         for node in self.nodes:
-            self.wait_for(lambda: read(node), f"node {node}")  # noqa: B023  # it is called here
-            texts[node] = read(node) or b""
-            if keeps:
+            texts[node] = self.wait_for(partial(self._notices.read, f"{key}/{node}"), f"node {node}")
+            if self._launch_id:
                 self._notices.keep(f"{key}/{node}", texts[node])
         return texts
-
-    def wait_for(self, is_done: Callable[[], object], subject: str) -> None:
-        """Raises PeerError after `timeout_s`, and says what it waits for if that is on another machine."""
-        start_s = time.monotonic()
-        has_told = os.environ.get("LOCAL_WORLD_SIZE") == str(self.num_nodes) or self._launch_id != ""
-        for _ in self.poll():
-            if is_done():
-                return
-            if time.monotonic() > start_s + self.timeout_s:
-                raise PeerError(f"{subject} has not come within {self.timeout_s:g} s; raise --timeout")
-            if not has_told and time.monotonic() > start_s + _LONG_WAIT_S:
-                has_told = True
-                say(f"waiting for {subject}")
-
-    def poll(self) -> Iterable[None]:
-        """Yields at growing intervals. Raises PeerError once another node has ended the run."""
-        for number in count():
-            yield
-            if self._failure is not None:
-                raise PeerError(self._failure)
-            time.sleep(min(_FIRST_POLL_S * (number + 1), _LAST_POLL_S))
 
     def measure_silence_s(self, node: int) -> float:
         """Returns for how long this process has seen no new sign of life from a node."""
@@ -263,11 +193,6 @@ class Meeting:
             self._last_round = max(int(answer or 0) for answer in answers)
         return round_index < self._last_round
 
-    def _read_failure(self) -> str | None:
-        if self._failure is None and (text := self.read("failure")):
-            self._failure = text.decode(errors="replace")
-        return self._failure
-
     def _watch(self) -> None:
         """Gives signs of life, and passes on requests to stop. Without a partner no round would end."""
         partners = [node for node in self.nodes if node != HUB] if self.node == HUB else [HUB]
@@ -286,20 +211,3 @@ class Meeting:
                 self.post("stop", b"yes")
                 self.post(f"last/{self.node}", str(self.rounds_done).encode())
             self._is_closed.wait(_BEAT_S)
-
-
-class SharedError(DanceError):
-    """An error whose message names nothing private, so that the other nodes may print it."""
-
-
-def find_differing_node(matrix: Tensor, tolerance: float, gather: Gather) -> int | None:
-    """Returns the first node whose matrix differs from node 0's, judging by a few random projections."""
-    generator = torch.Generator().manual_seed(0)
-    num_rows, num_columns = matrix.shape
-    projections = []
-    for _ in range(_NUM_PROJECTIONS):
-        row_signs = torch.randint(2, (num_rows,), generator=generator).to(matrix) * 2 - 1
-        column_signs = torch.randint(2, (num_columns,), generator=generator).to(matrix) * 2 - 1
-        projections.append(float(row_signs @ matrix @ column_signs) / matrix.numel() ** 0.5)
-    rows = torch.tensor(gather(projections), dtype=torch.float64)
-    return next((node for node, row in enumerate(rows) if ((row - rows[0]).abs() > tolerance).any()), None)

@@ -206,7 +206,7 @@ class PainterNode(DNode):
         """Keeps a batch's features, unless augmentation varies them or those of all views would not fit."""
         nbytes_per_view = sum(maps[0].nbytes for maps in features)
         views_per_image = 2 if self.config.mirror else 1
-        total_nbytes = nbytes_per_view * views_per_image * len(self.batches.images)
+        total_nbytes = nbytes_per_view * views_per_image * len(self.batches.data)
         if self.config.augment or total_nbytes > _MAX_CACHE_NBYTES:
             return
         for row, view in enumerate(view_ids):
@@ -221,7 +221,7 @@ class PainterNode(DNode):
     def _view_shifts(self) -> Tensor:
         """The vertical and the horizontal shift of each view, in [0, 1)."""
         generator = rng(self.config.seed, 0, self.node, "shift", "data")
-        return torch.rand(2 * len(self.batches.images), 2, generator=generator)
+        return torch.rand(2 * len(self.batches.data), 2, generator=generator)
 
     def _extract_features(self, images: Tensor, shifts: Tensor) -> list[Tensor]:
         """Augments and shifts images, and returns their standardised feature maps, one tensor per head."""

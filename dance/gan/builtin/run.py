@@ -26,24 +26,30 @@ from dance.data.sets.sources import list_dataset_names
 from dance.errors import needed_by
 from dance.gan.attached.diagnostics.report import is_diagnostic
 from dance.gan.builtin.config import HUB, RunConfig, under_torchrun
-from dance.gan.builtin.config.named_settings import list_given
-from dance.gan.builtin.config.validation import check_names, validate
-from dance.gan.builtin.data.folders import Datasets
+from dance.gan.builtin.config.named_settings import Settings, apply_settings, list_given
+from dance.gan.builtin.config.validation import check_names, check_world_size, validate
+from dance.gan.builtin.data.folders import Datasets, Gather, gather_alone
 from dance.gan.builtin.data.label_history import LabelHistory
-from dance.gan.builtin.data.node_data import FOLDERS, RunData, adopt_num_classes, is_private, run_data
+from dance.gan.builtin.data.node_data import (
+    FOLDERS,
+    RunData,
+    adopt_num_classes,
+    is_private,
+    read_files,
+    run_data,
+)
 from dance.gan.builtin.data.reading import read_user_data
 from dance.gan.builtin.launch.agreement import check_data, follow_plan
 from dance.gan.builtin.launch.hub_settings import list_shared_settings
-from dance.gan.builtin.launch.privacy import check_before_reading, check_limits, redact
+from dance.gan.builtin.launch.privacy import check_budget, check_unprotected, redact
 from dance.gan.builtin.launch.processes import map_data_file, train_in_processes, write_data_file
-from dance.gan.builtin.launch.resolving import Images, Resolution, resolve
+from dance.gan.builtin.launch.resolving import Resolution, describe_for_choice, resolve
 from dance.gan.builtin.launch.resuming import find_run_id, migrate_checkpoints
 from dance.gan.builtin.launch.stored_data import recall_labels, record_data
-from dance.gan.builtin.meeting import Meeting, Plan
+from dance.gan.builtin.meeting import Plan, RunMeeting
 from dance.gan.builtin.models import Models
 from dance.gan.builtin.models.checks import check_models
 from dance.gan.builtin.models.custom import registered
-from dance.gan.builtin.models.gaussians import MIN_CLUSTER_IMAGES
 from dance.gan.builtin.output.commands import RUN
 from dance.gan.builtin.output.following import OnEvaluation
 from dance.gan.builtin.output.reports import Output, Result
@@ -55,7 +61,6 @@ from dance.gan.builtin.stopping import Stop
 from dance.gan.common.pretrained import resnet18
 from dance.gan.common.torch_defaults import plain_torch
 from dance.gan.common.trained import PROGRAM
-from dance.gan.one_shot import gaussians
 
 # The function that takes a `Session`, by algorithm; the others are adversarial.
 _ONE_SHOT_RUNS = {
@@ -112,7 +117,9 @@ def run(
     if models is not None and choose:
         named = {*named, "model"}  # Do not choose a model in place of the caller's networks.
     with silent(not progress):
-        result = _train(_Call(config, data, models or Models(), on_evaluation, named, choose, announces=True))
+        result = train(
+            config, data=data, models=models, on_evaluation=on_evaluation, named=named, choose=choose
+        )
         # A stopped run exports only to replace an earlier export, which would be older than its pictures.
         should_export = not result.interrupted or (result.folder / PROGRAM).exists()
         if result.summary and should_export:  # Only node 0 has a summary.
@@ -120,6 +127,7 @@ def run(
     return result
 
 
+@plain_torch()
 def train(
     config: RunConfig,
     *,
@@ -127,80 +135,71 @@ def train(
     models: Models | None = None,
     on_evaluation: OnEvaluation | None = None,
     named: Collection[str] = (),
+    choose: bool = False,
     is_preloaded: bool = False,
 ) -> Result:
     """Like `run`, but without exporting the generator. ``is_preloaded`` is as for `launch_ranks`."""
-    return _train(_Call(config, data, models or Models(), on_evaluation, named, is_preloaded=is_preloaded))
+    check_names(config)
+    if not config.simulate:
+        slurm.export_unless_sweep()
+        if slurm.may_be_sweep():
+            _LOG.warning("warning: %s", slurm.TASKS_TRAIN_APART)
+    models = models or Models()
+    with _register_models(models) as networks:
+        call = _Call(config, data, models, networks, on_evaluation, named, choose)
+        if under_torchrun() and not config.simulate and int(os.environ["WORLD_SIZE"]) > 1:
+            return _train_rank(call)
+        return _train_locally(call, is_preloaded=is_preloaded)
 
 
 @dataclasses.dataclass(frozen=True)
 class _Call:
-    """The arguments of `run`. ``announces`` prints the choices, and the warnings about settings."""
+    """The arguments of `run`, and the settings that name its `models`."""
 
     settings: RunConfig
     data: Any
     models: Models
+    networks: Settings
     on_evaluation: OnEvaluation | None
     named: Collection[str]
-    choose: bool = False
-    announces: bool = False
-    is_preloaded: bool = False
+    choose: bool
 
 
-@plain_torch()
-def _train(call: _Call) -> Result:
-    check_names(call.settings)
-    if not call.settings.simulate:
-        slurm.export_unless_sweep()
-        if slurm.may_be_sweep():
-            _LOG.warning("warning: %s", slurm.TASKS_TRAIN_APART)
-    if under_torchrun() and not call.settings.simulate and int(os.environ["WORLD_SIZE"]) > 1:
-        return _train_rank(call)
-    return _train_locally(call)
-
-
-def _train_locally(call: _Call) -> Result:
+def _train_locally(call: _Call, *, is_preloaded: bool) -> Result:
     resolution = resolve(call.settings, call.named, choose=call.choose)  # This suffices to read the images.
-    config = resolution.config
+    config = apply_settings(resolution.config, call.networks)
+    _check_settings(config)
     history = recall_labels(config, find_run_id(config))
     config, user_data = _adopt_user_data(config, call.data, history)
-    with _register_models(config, call.models) as config, ExitStack() as stack:
-        validate(config)
-        data = None
-        if call.choose and config.resume is None:
-            # Choose again, knowing the images, before the folder is claimed: it is named after the algorithm.
-            data = run_data(config, user_data)
-            resolution = resolve(
-                call.settings, call.named, choose=True, images=_describe_images(config, data)
-            )
-            given = {name: getattr(config, name) for name in ("data", "generator", "discriminator")}
-            config = dataclasses.replace(resolution.config, **given)
-        if call.announces:
-            _announce(resolution)
-        lock_id = os.urandom(7).hex()
-        stack.enter_context(lock_folder(config.folder, lock_id, say))
+    data = _read_data(config, user_data, history)
+    if call.choose and config.resume is None:
+        # Choose again, knowing the images, before the folder is claimed: it is named after the algorithm.
+        resolution = resolve(call.settings, call.named, choose=True, images=describe_for_choice(config, data))
+        config = apply_settings(resolution.config, {**call.networks, "data": config.data})
+        if config.resume is not None:  # The saved settings decide how to read the images.
+            data = _read_data(config, user_data, recall_labels(config, find_run_id(config)))
+    _announce(resolution)
+    lock_id = os.urandom(7).hex()
+    with lock_folder(config.folder, lock_id, say), ExitStack() as stack:
         run_id = find_run_id(config)
-        if data is None or config.resume is not None:  # The saved settings decide how to read the images.
-            data = run_data(config, user_data, history=recall_labels(config, run_id))
         config, data = _prepare(config, data)
         if config.simulate or config.num_nodes == 1:
             return _train_nodes(config, data, run_id, stack.enter_context(Stop()), call.on_evaluation)
-        file = stack.enter_context(write_data_file(data))
+        file = stack.enter_context(write_data_file(config, data))
         del data, user_data  # Free their memory: the processes map the file.
         work = partial(_train_launched_node, config, call.models, run_id)
-        return train_in_processes(
-            config, work, file, lock_id, call.on_evaluation, is_preloaded=call.is_preloaded
-        )
+        return train_in_processes(config, work, file, lock_id, call.on_evaluation, is_preloaded=is_preloaded)
 
 
 @plain_torch()
 def _train_launched_node(config: RunConfig, models: Models, run_id: str, data_descriptor: int) -> None:
     """The launcher has checked everything. The lock lasts while any of its processes does."""
     is_interrupted = False
-    with Stop(multiprocess=True) as stop, Meeting(stop, config.timeout) as meeting:
+    with Stop(multiprocess=True) as stop, RunMeeting(stop, config.timeout) as meeting:
         meeting.agree(Plan(run_id, config.resume is not None, {}))
-        with lock_folder(config.folder, os.environ[RUN]), _register_models(config, models) as config:
-            data = map_data_file(data_descriptor)
+        with lock_folder(config.folder, os.environ[RUN]), _register_models(models) as networks:
+            config = apply_settings(config, networks)
+            data = map_data_file(config, data_descriptor)
             is_interrupted = _train_nodes(config, data, run_id, stop, None, meeting).interrupted
     if is_interrupted:
         raise KeyboardInterrupt
@@ -213,31 +212,27 @@ def _train_rank(call: _Call) -> Result:
     fresh_settings = dataclasses.replace(settings, resume=None)
     resolution = resolve(settings if is_hub else fresh_settings, call.named, choose=call.choose)
     config = resolution.config
-    validate(config, world_size=False)
+    validate(config)
     proposal = Plan(find_run_id(config), config.resume is not None, list_shared_settings(config))
-    with Stop(multiprocess=True) as stop, Meeting(stop, config.timeout) as meeting:
+    with Stop(multiprocess=True) as stop, RunMeeting(stop, config.timeout) as meeting:
         plan = meeting.agree(proposal)
         if not is_hub:
             config = settings if plan.resumes else dataclasses.replace(config, resume=settings.resume)
-        with _register_models(config, call.models) as config:  # The plan of a resume has their names.
-            config = follow_plan(config, list_given(settings, call.named), plan, meeting.node)
-        if call.announces and not plan.resumes:
+        config = apply_settings(config, call.networks)  # The plan of a resume has their names.
+        config = follow_plan(config, list_given(settings, call.named), plan, meeting.node)
+        config = apply_settings(config, call.networks)
+        if not plan.resumes:
             _announce(resolution)
-        return _follow_plan(call, config, plan, stop, meeting)
+        _check_settings(config)
+        history = recall_labels(config, plan.run_id, meeting.gather)
+        config, user_data = _adopt_user_data(config, call.data, history)
+        with lock_folder(config.folder, plan.launch_id, say):
+            data = _read_data(config, user_data, history, meeting.gather)
+            if data.real is not None and config.partition != FOLDERS:
+                check_data(data.real, meeting.gather, private=is_private(config))
+            config, data = _prepare(config, data)
+            return _train_nodes(config, data, plan.run_id, stop, call.on_evaluation, meeting)
     return Result(folder=config.folder, rounds=config.rounds, interrupted=False)  # It has ended already.
-
-
-def _follow_plan(call: _Call, config: RunConfig, plan: Plan, stop: Stop, meeting: Meeting) -> Result:
-    validate(config)
-    history = recall_labels(config, plan.run_id, meeting.gather)
-    config, user_data = _adopt_user_data(config, call.data, history)
-    check_before_reading(config, user_data)
-    with _register_models(config, call.models) as config, lock_folder(config.folder, plan.launch_id, say):
-        data = run_data(config, user_data, meeting.gather, history=history)
-        if data.real is not None and config.partition != FOLDERS:
-            check_data(data.real, meeting.gather, private=is_private(config))
-        config, data = _prepare(config, data)
-        return _train_nodes(config, data, plan.run_id, stop, call.on_evaluation, meeting)
 
 
 def _train_nodes(
@@ -246,7 +241,7 @@ def _train_nodes(
     run_id: str,
     stop: Stop,
     on_evaluation: OnEvaluation | None,
-    meeting: Meeting | None = None,
+    meeting: RunMeeting | None = None,
 ) -> Result:
     """Trains the nodes of this process."""
     session = Session(config=config, data=data, run_id=run_id, stop=stop, usage=Usage(), meeting=meeting)
@@ -301,6 +296,22 @@ def _hide_engine_lines() -> Iterator[None]:
         _LOG.removeFilter(is_shown)
 
 
+def _check_settings(config: RunConfig) -> None:
+    validate(config)
+    check_world_size(config)
+
+
+def _read_data(
+    config: RunConfig,
+    user_data: ImageData | Datasets | None,
+    history: LabelHistory,
+    gather: Gather = gather_alone,
+) -> RunData:
+    images = read_files(config, history) if user_data is None else user_data
+    check_unprotected(config, images)
+    return run_data(config, images, gather, shares_classes=user_data is not None)
+
+
 def _prepare(config: RunConfig, data: RunData) -> tuple[RunConfig, RunData]:
     """Describes the data, and returns both as the nodes take them. Raises ValueError if they do not fit."""
     config = adopt_num_classes(config, data)
@@ -308,16 +319,10 @@ def _prepare(config: RunConfig, data: RunData) -> tuple[RunConfig, RunData]:
     if os.environ.get("LOCAL_RANK", "0") == "0":  # once per machine
         for warning in warnings:
             _LOG.warning("warning: %s", warning)
-    check_limits(config, data)
-    if config.paints and config.algorithm not in ("gaussians", "moments"):
-        min_images = min(len(part) for part in data.parts)
-        if min_images < MIN_CLUSTER_IMAGES:
-            raise ValueError(
-                f"--model painter: a node has {min_images} images, and needs {MIN_CLUSTER_IMAGES}; use fewer "
-                f"--d-nodes"
-            )
-        if not (config.has_hub and os.environ.get("RANK") == str(HUB)):
-            resnet18()  # Only discriminators need it. It raises if its weights are unavailable.
+    check_budget(config, data)
+    has_discriminator = not (config.has_hub and os.environ.get("RANK") == str(HUB))
+    if config.paints and config.algorithm not in ("gaussians", "moments") and has_discriminator:
+        resnet18()  # It raises if its weights are unavailable.
     data = redact(config, data)
     for line in data.lines:
         say(line)
@@ -339,27 +344,14 @@ def _adopt_user_data(
 
 
 @contextmanager
-def _register_models(config: RunConfig, models: Models) -> Iterator[RunConfig]:
-    """Registers the caller's networks under names within the block, and yields a config with these names."""
+def _register_models(models: Models) -> Iterator[Settings]:
+    """Registers the caller's networks within the block, and yields the settings that name them."""
     with (
-        registered(models.generator, "generator") as generator_name,
-        registered(models.discriminator, "discriminator") as discriminator_name,
+        registered(models.generator, "generator") as generator,
+        registered(models.discriminator, "discriminator") as discriminator,
     ):
-        if generator_name:
-            config = dataclasses.replace(config, generator=generator_name)
-        if discriminator_name:
-            config = dataclasses.replace(config, discriminator=discriminator_name)
-        yield config
-
-
-def _describe_images(config: RunConfig, data: RunData | None) -> Images | None:
-    """Describes the images for `resolve`. Returns None if they are unknown, or too few to fit Gaussians."""
-    shape = gaussians.shape_for(config, data)  # It is None unless every class has enough images.
-    if shape is not None:
-        return Images(shape)
-    if data is not None and all(len(part) >= MIN_CLUSTER_IMAGES for part in data.parts):
-        return Images(data.parts[0].shape[1:], fill_classes=False)
-    return None
+        names = {"generator": generator, "discriminator": discriminator}
+        yield {role: name for role, name in names.items() if name}
 
 
 def _announce(resolution: Resolution) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 from dance.distributed.members import Members
 from dance.gan.builtin.config import HUB, RunConfig
 from dance.gan.builtin.data.node_data import RunData
-from dance.gan.builtin.meeting import Meeting
+from dance.gan.builtin.meeting import RunMeeting
 from dance.gan.builtin.output.reports import Output
 from dance.gan.builtin.output.usage import Usage
 from dance.gan.builtin.stopping import Stop
@@ -35,7 +35,7 @@ class Session:
     stop: Stop
     usage: Usage
     output: Output | None = None
-    meeting: Meeting | None = None
+    meeting: RunMeeting | None = None
     rounds_done: int = 0
 
     @property

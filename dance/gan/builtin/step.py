@@ -116,7 +116,7 @@ class GNode:
 def build_d_node(config: RunConfig, data: NodeData, node: int, batch_size: int | None = None) -> DNode:
     """Returns the D-Node of that number, from 1. A standalone one sees as many images as all together."""
     batch_size = batch_size or config.batch_size * (config.d_nodes if config.algorithm == "standalone" else 1)
-    batches = Batches(images=data, size=batch_size, seed=config.seed, node=node)
+    batches = Batches(data=data, size=batch_size, seed=config.seed, node=node)
     return PainterNode(config, batches) if config.paints else DNode(config, batches)
 
 

@@ -204,7 +204,7 @@ class _Rank:
                     torch.autograd.backward(fakes, d_node.compute_feedback(fakes, inputs))
                 else:
                     logits = d_node.score(fakes, inputs)
-                    torch.autograd.backward(hub.fill_in(form, logits, len(d_node.batches.images)))
+                    torch.autograd.backward(hub.fill_in(form, logits, len(d_node.batches.data)))
                 g_node.optimizer.step()
             pauses.end_step(d_node.d_loss, d_node.g_loss)
 

@@ -41,7 +41,7 @@ def launch_ranks(
         num_processes: The number of ranks.
         device: The value of --device.
         is_preloaded: Whether this process is such a fork itself, and has computed with only one thread.
-        options: As for `dance.base.launch.launch`.
+        options: Further ones of `dance.base.launch.Ranks`.
     """
     options |= {"num_processes": num_processes, "restarts": MAX_RESTARTS}
     is_on_cpu = choose_device(device, 0).type == "cpu"

@@ -24,7 +24,7 @@ from dance.gan.fitting.rank import run_rank
 from dance.gan.fitting.sent import locate_record
 from dance.gan.styled.runs import RunInfo
 from dance.sites import invitation, running
-from dance.sites.plan import FIT_SETTINGS, Job, Plan
+from dance.sites.plan import Job, Plan
 
 
 def run_invited(config: FitConfig, path: Path, flags: Collection[str], open_log: Callable[[], None]) -> bool:
@@ -76,8 +76,8 @@ class _FitJob(Job):
     def num_ranks(self, name: str, invited: int) -> int:
         return 1 + len(self._config.folders) if name == invitation.HUB else 1
 
-    def settings(self, ranks: Sequence[str]) -> Mapping[str, object]:
-        return {FIT_SETTINGS: {name: getattr(self._config, name) for name in HUB_SETTINGS}}
+    def settings(self, ranks: Sequence[str]) -> Mapping[str, Mapping[str, object]]:
+        return {"fit": {name: getattr(self._config, name) for name in HUB_SETTINGS}}
 
     def check(self, plan: Plan) -> None:
         config = self._adopt_settings(plan)
@@ -110,13 +110,9 @@ class _FitJob(Job):
 
     def _adopt_settings(self, plan: Plan) -> FitConfig:
         """Raises ValueError if the hub's settings are invalid, or contradict a flag of this site."""
-        settings = plan.settings.get(FIT_SETTINGS)
-        if settings is None:
-            raise ValueError(plan.describe_command())
-        if set(settings) != set(HUB_SETTINGS):
-            raise ValueError("the hub has sent unknown settings; install the same version at all sites")
+        settings = plan.read_settings("fit", HUB_SETTINGS)
         settings = {name: tuple(x) if isinstance(x, list) else x for name, x in settings.items()}
-        if settings["labels"] and not self._config.labels:
+        if settings.get("labels") and not self._config.labels:
             raise ValueError(
                 "the hub's run has --labels, so all sites would learn the names of this site's classes; look "
                 "at them with --labels --dry-run, and pass --labels here too if they are no patients"

@@ -5,10 +5,10 @@ from __future__ import annotations
 import json
 import os
 import secrets
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, replace
+from functools import partial
 from itertools import combinations
 from pathlib import Path
 
@@ -19,8 +19,8 @@ from dance.base.outbox import note_sent
 from dance.base.transcript import say
 from dance.data.common.class_names import find_similar_classes, join_spellings, order_classes
 from dance.data.sites.layout import copy_layout
-from dance.distributed.members import Members
 from dance.errors import PeerError
+from dance.gan.common.meeting import Meeting
 from dance.gan.fitting.inheriting import describe_parent
 from dance.gan.fitting.preparing import Work, find_earlier_run
 from dance.gan.styled.crossing import describe_unlinked_sites
@@ -34,9 +34,6 @@ from dance.gan.styled.runs import (
     write_folders,
 )
 
-_WAIT_S = 600.0
-_POLL_S = 0.2
-
 
 class _RunInProgressError(PeerError):
     def __init__(self) -> None:
@@ -45,31 +42,30 @@ class _RunInProgressError(PeerError):
         )
 
 
-def describe_run(work: Work, members: Members) -> RunInfo:
+def describe_run(work: Work, meeting: Meeting) -> RunInfo:
     """At the hub, returns the run that it resumes, or a new one."""
     config = work.config
     info = find_earlier_run(config)
     if info is None:
         try:
-            info = _begin_run(work, members)
+            info = _begin_run(work, meeting)
         except _RunInProgressError:
             info = read_info(Path(config.out))  # this hub has begun it, and was lost before it saved
             if info is None or info.parent != describe_parent(config):
                 raise
     elif config.invitation is None:  # a distant site may be away when a run resumes
-        _read_sites(work, members)
+        _read_sites(work, meeting)
     _warn_of_unlinked_sites(info)
     write_folders(Path(config.out), info)
-    members.notes().set("fit/0", info.to_json())
-    _await_conversions(members)
+    meeting.post("description/0", info.to_json().encode())
+    _await_conversions(meeting)
     return info
 
 
-def _begin_run(work: Work, members: Members) -> RunInfo:
+def _begin_run(work: Work, meeting: Meeting) -> RunInfo:
     config = work.config
-    if _are_sites_in_run(members):
-        raise _RunInProgressError
-    sites = _join_classes(_read_sites(work, members))
+    _check_no_run(meeting)
+    sites = _join_classes(_read_sites(work, meeting))
     folders = [] if config.invitation else [os.path.abspath(folder) for folder in config.folders]
     info = RunInfo(
         number=secrets.randbits(32),
@@ -90,19 +86,19 @@ def _begin_run(work: Work, members: Members) -> RunInfo:
 
 
 @contextmanager
-def join_run(work: Work, site: SiteInfo, members: Members) -> Iterator[RunInfo]:
+def join_run(work: Work, site: SiteInfo, meeting: Meeting) -> Iterator[RunInfo]:
     """At a site, gives the run. The others wait while the block converts scans, however long that takes."""
-    notes = members.notes()
-    notes.set(f"fit/busy/{members.node}", "1")
+    meeting.post(f"busy/{meeting.node}", b"1")
     description = json.dumps(asdict(site))
     note_sent("description", 0, len(description))
-    notes.set(f"fit/{members.node}", description)
-    info = _read_run(work, members)
+    meeting.post(f"description/{meeting.node}", description.encode())
+    info = _read_run(work, meeting)
+    meeting.forget(f"description/{meeting.node}")  # A hub that returns must not begin another run with it.
     if os.environ["LOCAL_RANK"] == "0":  # otherwise the hub shares its terminal
         _warn_of_unlinked_sites(info)
     yield info
-    notes.set(f"fit/busy/{members.node}", "0")
-    _await_conversions(members)
+    meeting.post(f"busy/{meeting.node}", b"0")
+    _await_conversions(meeting)
 
 
 def _warn_of_unlinked_sites(info: RunInfo) -> None:
@@ -110,11 +106,11 @@ def _warn_of_unlinked_sites(info: RunInfo) -> None:
         say(f"warning: {warning}")
 
 
-def _read_sites(work: Work, members: Members) -> list[SiteInfo]:
+def _read_sites(work: Work, meeting: Meeting) -> list[SiteInfo]:
     """Raises ValueError for an invalid description, and if the pretrained networks differ."""
     sites = []
     for rank, name in enumerate(work.site_names, 1):
-        note = _read_note(members, rank)
+        note = meeting.wait_for(partial(_read_site, meeting, rank), f"node {rank}")
         with _blaming(name):
             sites.append(msgspec.convert(json.loads(note) | {"name": name}, SiteInfo))
     owners = {"the hub": work.networks} | {site.name: site.networks for site in sites}
@@ -128,11 +124,11 @@ def _read_sites(work: Work, members: Members) -> list[SiteInfo]:
     return sites
 
 
-def _read_run(work: Work, members: Members) -> RunInfo:
+def _read_run(work: Work, meeting: Meeting) -> RunInfo:
     """Raises ValueError unless the hub describes the run to which this site has agreed."""
-    note = _read_note(members, 0)
+    note = meeting.wait_for(partial(meeting.read, "description/0"), "the hub")
     with _blaming("the hub"):
-        info = RunInfo.parse(note)
+        info = RunInfo.parse(note.decode())
         agreed = (work.config.image_size, work.config.pad, list(work.site_names))
         if (info.image_size, info.pad, [site.name for site in info.sites]) != agreed:
             raise ValueError("it differs from the run's settings")
@@ -164,33 +160,23 @@ def _join_classes(sites: list[SiteInfo]) -> list[SiteInfo]:
     return [replace(site, class_names=names) for site, names in zip(sites, spellings, strict=True)]
 
 
-def _are_sites_in_run(members: Members) -> bool:
+def _read_site(meeting: Meeting, rank: int) -> bytes | None:
+    note = meeting.read(f"description/{rank}")
+    if note is None:
+        _check_no_run(meeting)
+    return note
+
+
+def _check_no_run(meeting: Meeting) -> None:
     """A restarted store knows no group, but sites ask for one only after a hub has described its run."""
-    return bool(members.training() or members.waiting())
+    assert meeting.members is not None
+    if meeting.members.training() or meeting.members.waiting():
+        raise _RunInProgressError
 
 
-def _await_conversions(members: Members) -> None:
-    notes = members.notes()
-    try:
-        while not members.training() and any(
-            notes.get(f"fit/busy/{node}") == "1" for node in members.alive()
-        ):
-            time.sleep(_POLL_S)
-    except RuntimeError as error:
-        raise PeerError("the hub was lost before the first step; start this site again") from error
-
-
-def _read_note(members: Members, rank: int) -> str:
-    notes = members.notes()
-    deadline_s = time.monotonic() + _WAIT_S
-    while time.monotonic() < deadline_s:
-        try:
-            text = notes.get(f"fit/{rank}")
-        except RuntimeError as error:
-            raise PeerError("the hub was lost before the first step; start this site again") from error
-        if text:
-            return text
-        if members.node == 0 and _are_sites_in_run(members):
-            raise _RunInProgressError
-        time.sleep(_POLL_S)
-    raise PeerError(f"node {rank} has not come within {_WAIT_S:g} s; start all sites again")
+def _await_conversions(meeting: Meeting) -> None:
+    members = meeting.members
+    assert members is not None
+    for _ in meeting.poll():
+        if members.training() or not any(meeting.read(f"busy/{node}") == b"1" for node in members.alive()):
+            return

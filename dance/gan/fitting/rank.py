@@ -13,8 +13,8 @@ from dance.base.transcript import say
 from dance.data.common.class_names import sort_classes
 from dance.data.sites.held_out import Split, hold_out
 from dance.data.sites.layout import Layout, copy_layout
-from dance.distributed.members import Members
 from dance.gan.common.devices import choose_device
+from dance.gan.common.meeting import Meeting
 from dance.gan.common.pretrained import resnet18
 from dance.gan.common.ranks import import_modules
 from dance.gan.fitting.annotating import Annotator
@@ -27,6 +27,8 @@ from dance.gan.fitting.site import Site
 from dance.gan.fitting.training import train
 from dance.gan.styled.runs import RunInfo, SiteInfo
 from dance.gan.styled.site_records import keep_training_side
+
+_WAIT_S = 600.0
 
 
 def preload(*, evaluates: bool) -> None:
@@ -47,16 +49,19 @@ def run_rank(work: Work) -> None:
     device = choose_device(work.config.device, int(os.environ["LOCAL_RANK"]))
     if device.type == "cuda":
         torch.cuda.set_device(device)
-    members = Members.from_env()
-    if members.node == 0:
-        train(work.config, describe_run(work, members), None, None, members, device)
+    meeting = Meeting(_WAIT_S, "start all sites again")
+    assert meeting.members is not None
+    if meeting.node == 0:
+        with meeting:
+            info = describe_run(work, meeting)
+        train(work.config, info, None, None, meeting.members, device)
         return
-    name = work.site_names[members.node - 1]
+    name = work.site_names[meeting.node - 1]
     with SentRecord(work, name) as record:
-        with join_run(work, _describe_site(work, name), members) as info:
+        with meeting, join_run(work, _describe_site(work, name), meeting) as info:
             site = _open_site(work, info, name, device, record)
             annotator = _train_annotator(work, site, name) if work.gives_masks else None
-        train(work.config, info, site, annotator, members, device)
+        train(work.config, info, site, annotator, meeting.members, device)
 
 
 def _train_annotator(work: Work, site: Site, name: str) -> Annotator | None:

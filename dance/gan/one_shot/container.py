@@ -14,6 +14,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from torch import Tensor
+
 from dance.base.files import explain_write_errors, write_atomic
 from dance.base.records import convert
 from dance.base.write_text import escape_invisible
@@ -22,7 +24,7 @@ from dance.codecs.base import HEADER_NBYTES
 from dance.codecs.header import parse_header
 from dance.codecs.packet import Packet
 from dance.errors import DanceError, FrameError
-from dance.gan.one_shot.messages import Form, Packets
+from dance.gan.one_shot.messages import Form, Packets, decode_packet
 
 MAGIC = b"DNCM"
 VERSION = 1
@@ -74,6 +76,9 @@ class File:
             raise self.make_error(f"it has {len(self.packets)} packets") from None
         except FrameError as error:
             raise self.make_error(str(error)) from None
+
+    def read_tensor(self, index: int, codec: Codec, shape: Sequence[int]) -> Tensor:
+        return decode_packet(self.read_packet(index, codec, shape))
 
     def read_message(self, form: Form, first_index: int = 0) -> Packets:
         """Returns the packets from `first_index` on. Raises DanceError unless they have this form."""

@@ -11,14 +11,13 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-import torch
 from torch import Tensor
 
 from dance.codecs.packet import derive_seed
 from dance.errors import DanceError
 from dance.gan.builtin.config import HUB, RunConfig
 from dance.gan.builtin.config.simulation import WHOLE
-from dance.gan.builtin.data.node_data import FOLDERS, NodeData, RunData
+from dance.gan.builtin.data.node_data import NodeData
 from dance.gan.builtin.models.gaussians import (
     IMAGES_PER_DIRECTION,
     MIN_CLUSTER_IMAGES,
@@ -30,13 +29,12 @@ from dance.gan.builtin.models.painter import Fit
 from dance.gan.builtin.models.weights import FITS, flatten_fits, unflatten_fits
 from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.builtin.session import Session
+from dance.gan.one_shot.container import File
 from dance.gan.one_shot.messages import decode, encode_fit, fit_form
 from dance.gan.one_shot.post import open_post
 
 MEGABYTES = 0.248  # the default size of a fit
 RANK = 11  # the maximum number of directions per cluster
-_MAX_CLASSES = 50  # up to this many, the default size fits a multi-direction cluster per class
-_DATASET_SHAPES = {"digits": (1, 8, 8), "mnist": (1, 28, 28), "fashion-mnist": (1, 28, 28)}
 
 
 def layout_of(config: RunConfig, shape: Sequence[int], num_images: int) -> Layout:
@@ -56,23 +54,6 @@ def layout_of(config: RunConfig, shape: Sequence[int], num_images: int) -> Layou
     )
 
 
-def shape_for(config: RunConfig, data: RunData | None) -> Sequence[int] | None:
-    """Returns the image shape; None if it is unknown, or class or node sizes do not suit Gaussians."""
-    if data is None:
-        return None if config.partition == FOLDERS else _DATASET_SHAPES.get(config.data)
-    if min(map(len, data.parts)) < MIN_CLUSTER_IMAGES:
-        return None
-    if config.conditional:
-        node_labels = [part.labels for part in data.parts if part.labels is not None]
-        counts = torch.stack([labels.bincount(minlength=data.num_classes) for labels in node_labels])
-        # A cluster needs enough images of one class at one node.
-        has_class_without_cluster = counts.amax(0).min() < MIN_CLUSTER_IMAGES
-        has_node_without_cluster = counts.amax(1).min() < MIN_CLUSTER_IMAGES
-        if has_class_without_cluster or has_node_without_cluster or data.num_classes > _MAX_CLASSES:
-            return None
-    return data.parts[0].shape[1:]
-
-
 def fit_node(config: RunConfig, data: NodeData, node: int) -> dict[str, Tensor]:
     """Returns a node's message. Raises ValueError where it has too few images."""
     layout = layout_of(config, data.shape[1:], len(data))
@@ -80,15 +61,20 @@ def fit_node(config: RunConfig, data: NodeData, node: int) -> dict[str, Tensor]:
     return fit(data.images, layout, seed, data.labels if config.conditional else None, mirror=config.mirror)
 
 
+def read_fit(file: File, layout: Layout, num_classes: int) -> Fit:
+    """Returns the fit in a node's file. Raises DanceError if it is invalid."""
+    node_fit = decode(file.read_message(fit_form(layout)))
+    if not is_valid_fit(node_fit["clusters"], num_classes):
+        raise file.make_error("its clusters have no images, or unknown classes")
+    return node_fit
+
+
 def merge(
     config: RunConfig, shape: Sequence[int], fits: Mapping[int, Fit], class_names: Sequence[str] = ()
 ) -> FinishedGenerator:
-    """Returns the generator of the nodes' fits. Raises DanceError for an invalid one, or a missing class."""
-    num_classes = len(config.drawn_shares)
-    missing_labels = set(range(num_classes))
-    for node, node_fit in fits.items():
-        if not is_valid_fit(node_fit["clusters"], num_classes):
-            raise DanceError(f"gaussians: node {node} sent clusters of no images or of unknown classes")
+    """Returns the generator of the nodes' fits. Raises DanceError if they lack a class."""
+    missing_labels = set(range(len(config.drawn_shares)))
+    for node_fit in fits.values():
         counts, labels = node_fit["clusters"].T
         missing_labels.difference_update(labels[counts > 0].tolist())
     if missing_labels:
@@ -110,14 +96,14 @@ def train(session: Session) -> None:
     output = session.output
     session.usage.start()
     for node in post.local_nodes:
-        with post.charge_time(node, share=WHOLE):
+        with post.network.computing(node, WHOLE):
             packets = encode_fit(fit_node(config, parts[node], node))
         post.send(node, HUB, "gaussians", packets)
     if output is not None:
         saved_fits = {} if output.saved is None else unflatten_fits(FITS, output.saved.tensors)
         fits = {node: node_fit for node, node_fit in saved_fits.items() if node in parts}
         for node, file in post.collect("gaussians").items():
-            fits[node] = decode(file.read_message(fit_form(layout_of(config, shape, len(parts[node])))))
+            fits[node] = read_fit(file, layout_of(config, shape, len(parts[node])), len(config.drawn_shares))
         generator = merge(config, shape, dict(sorted(fits.items())), parts[1].class_names)
         output.begin(0 if output.saved is None else 1)
         output.end(1, post.list_rows(), generator, **post.metrics())

@@ -8,20 +8,18 @@ from __future__ import annotations
 import hashlib
 import json
 import os
-from abc import ABC, abstractmethod
-from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from dance.base.records import convert
 from dance.base.site_names import INVITATION_VARIABLE, get_site_names, is_invited
-from dance.distributed.exchange import Meters, Traffic, raw_nbytes
+from dance.distributed.exchange import raw_nbytes
 from dance.errors import PeerError
 from dance.gan.builtin.config import HUB
-from dance.gan.builtin.meeting import SILENT_S, Meeting
+from dance.gan.builtin.meeting import SILENT_S, RunMeeting
 from dance.gan.builtin.output.rows import REPORT, Row, make_row, write_sent
 from dance.gan.builtin.process import say
 from dance.gan.builtin.session import Session
@@ -37,143 +35,93 @@ Accepts = Callable[[File], bool]
 
 
 def open_post(session: Session) -> Post:
-    return _SimulatedPost(session) if session.meeting is None else _StorePost(session, session.meeting)
+    return Post(session) if session.meeting is None else _StorePost(session, session.meeting)
 
 
-class Post(ABC):
-    """Each process sends and receives for its own nodes. Nobody waits for a file to be read.
+class Post:
+    """Carries files between simulated nodes. Those sent since the last was read cross their links together.
 
     Attributes:
         nodes: All nodes, without the hub.
         local_nodes: Those of this process.
+        network: Counts the packets, and has the clocks of a simulation.
         losses: The last ones of D and G, by node, for its row.
     """
 
-    def __init__(self, session: Session, nodes: Sequence[int], counts: Traffic, links: Meters) -> None:
-        self.nodes = [node for node in nodes if node != HUB]
+    def __init__(self, session: Session) -> None:
         self.local_nodes = [node for node in session.nodes if node != HUB]
-        self.counts = counts
-        self.links = links
+        self.nodes = list(self.local_nodes)
+        self.network = Network(session.config)
         self.losses: dict[int, tuple[float, float]] = {}
         self._session = session
-        self._codecs: dict[int, dict[str, str]] = defaultdict(dict)  # the last, by sender and kind
-
-    def send(self, source: int, target: int, topic: str, packets: Packets, **metadata: Any) -> None:
-        self._codecs[source] |= {kind: str(packet.codec) for kind, packet in packets.items()}
-        self._put(source, target, topic, packets, metadata)
-
-    @abstractmethod
-    def _put(
-        self, source: int, target: int, topic: str, packets: Packets, metadata: dict[str, Any]
-    ) -> None: ...
-
-    @abstractmethod
-    def collect(self, topic: str, accepts: Accepts = bool, *, awaits_lost: bool = True) -> dict[int, File]:
-        """At the hub, waits for a file that it ``accepts`` from each node. Lost nodes are left out."""
-
-    @abstractmethod
-    def receive(self, node: int, topic: str, accepts: Accepts = bool) -> File:
-        """At a node, waits for a file of the hub. Raises PeerError if the hub does not return."""
-
-    @abstractmethod
-    def list_rows(self) -> list[Row]:
-        """Returns the rows of this process's nodes, and of those in the hub's last `collect`."""
-
-    def wait_for_all(self) -> None:  # noqa: B027  # a simulation has only one process
-        """Returns when all processes have called it."""
-
-    def begin_round(self, round_index: int) -> None:  # noqa: B027
-        """Tells a simulation the round, on which its times of `--compute` depend."""
-
-    @property
-    def virtual_s(self) -> float:
-        return 0.0
-
-    def charge_time(self, node: int, share: float = 0.0) -> AbstractContextManager[None]:
-        """Charges the block's time to a simulated clock, or else its `share` of `--compute`."""
-        return nullcontext()
-
-    def metrics(self) -> dict[str, Any]:
-        """Returns the simulated time, for metrics.jsonl."""
-        return {}
-
-    def make_row(self, node: int) -> Row:
-        return make_row(self, node, self.losses.get(node), self._codecs[node])
-
-    def write_sent(self) -> None:
-        """Writes what a process has sent. For a simulation the `Output` does."""
-        if self._session.meeting is not None:
-            with self._session.stop.saving():
-                write_sent([self.make_row(self._session.node)], self._session.config)
-
-    def describe(self, node: int) -> dict[str, Any]:
-        """Returns the entries for the metadata of a node's checkpoint."""
-        traffic = self.counts.state_dict()
-        traffic["rows"] = [row for row in traffic["rows"] if row[0] == node]
-        return {"traffic": traffic, "codecs": self._codecs[node], "links": self.links.state_dict(node)}
-
-    def restore(self, metas: Mapping[int, Mapping[str, Any]]) -> None:
-        """Takes what `describe` has returned, by node."""
-        rows = [row for meta in metas.values() for row in meta.get("traffic", {"rows": []})["rows"]]
-        self.counts.load_state_dict({**self.counts.state_dict(), "rows": rows})
-        for node, meta in metas.items():
-            self._codecs[node] = dict(meta.get("codecs", {}))
-            self.links.load_state_dict(meta.get("links", []))
-
-
-def _name_file(source: int, topic: str) -> Path:
-    return Path(f"the {topic.partition('/')[0]} of node {source}")
-
-
-class _SimulatedPost(Post):
-    """All files that were sent since the last one was read cross their links together."""
-
-    def __init__(self, session: Session) -> None:
-        self._network = Network(session.config)
-        self._exchange = self._network.exchange
-        super().__init__(session, session.nodes, self._exchange.counts, self._exchange.links)
+        self._exchange = self.network.exchange
         self._files: dict[tuple[int, int, str], bytes] = {}
 
-    @property
-    def virtual_s(self) -> float:
-        return self._network.virtual_s
+    def send(self, source: int, target: int, topic: str, packets: Packets, **metadata: Any) -> None:
+        """Nobody waits for a file to be read."""
+        self.network.used_codecs[source] |= {kind: str(packet.codec) for kind, packet in packets.items()}
+        self._put(source, target, topic, packets, metadata)
 
     def _put(self, source: int, target: int, topic: str, packets: Packets, metadata: dict[str, Any]) -> None:
         self._files[source, target, topic] = encode_file(topic.partition("/")[0], metadata, packets.values())
         for kind, packet in packets.items():
             nbytes = raw_nbytes(packet.numel, packet.dtype)
-            self._network.post_bytes(kind, (source, target), packet.nbytes, nbytes)
+            self.network.post_bytes(kind, (source, target), packet.nbytes, nbytes)
 
     def _take(self, source: int, target: int, topic: str) -> File:
-        self._network.deliver()
+        self.network.deliver()
         return decode_file(self._files[source, target, topic], _name_file(source, topic))
 
     def collect(self, topic: str, accepts: Accepts = bool, *, awaits_lost: bool = True) -> dict[int, File]:
+        """At the hub, waits for a file that it ``accepts`` from each node. Lost nodes are left out."""
         return {node: self._take(node, HUB, topic) for node in self.nodes}
 
     def receive(self, node: int, topic: str, accepts: Accepts = bool) -> File:
+        """At a node, waits for a file of the hub. Raises PeerError if the hub does not return."""
         return self._take(HUB, node, topic)
 
     def list_rows(self) -> list[Row]:
-        return [self.make_row(node) for node in self._session.nodes]
+        """Returns the rows of this process's nodes, and of those in the hub's last `collect`."""
+        return [self._make_row(node) for node in self._session.nodes]
 
-    def begin_round(self, round_index: int) -> None:
-        self._exchange.round = round_index
-
-    def charge_time(self, node: int, share: float = 0.0) -> AbstractContextManager[None]:
-        return self._network.computing(node, share)
+    def _make_row(self, node: int) -> Row:
+        return make_row(self._exchange, node, self.losses.get(node), self.network.used_codecs[node])
 
     def metrics(self) -> dict[str, Any]:
-        return {"virtual_s": self.virtual_s}
+        """Returns the simulated time, for metrics.jsonl."""
+        return {"virtual_s": self.network.virtual_s} if self._session.meeting is None else {}
+
+    def write_sent(self) -> None:
+        """Writes what a process has sent. For a simulation the `Output` does."""
+        if self._session.meeting is not None:
+            with self._session.stop.saving():
+                write_sent([self._make_row(self._session.node)], self._session.config)
 
     def describe(self, node: int) -> dict[str, Any]:
-        return super().describe(node) | ({"clock": self._exchange.state_dict()} if node == HUB else {})
+        """Returns the entries for the metadata of a node's checkpoint."""
+        traffic = self._exchange.counts.state_dict()
+        traffic["rows"] = [row for row in traffic["rows"] if row[0] == node]
+        links = self._exchange.links.state_dict(node)
+        meta = {"traffic": traffic, "codecs": self.network.used_codecs[node], "links": links}
+        if node == HUB and self._session.meeting is None:
+            meta["clock"] = self._exchange.state_dict()
+        return meta
 
     def restore(self, metas: Mapping[int, Mapping[str, Any]]) -> None:
-        super().restore(metas)
+        """Takes what `describe` has returned, by node."""
+        exchange = self._exchange
+        rows = [row for meta in metas.values() for row in meta.get("traffic", {"rows": []})["rows"]]
+        exchange.counts.load_state_dict({**exchange.counts.state_dict(), "rows": rows})
+        for node, meta in metas.items():
+            self.network.used_codecs[node] = dict(meta.get("codecs", {}))
+            exchange.links.load_state_dict(meta.get("links", []))
         clock = metas.get(HUB, {}).get("clock")
-        if clock is not None and len(clock["clock_s"]) == self._exchange.num_nodes:
-            self._exchange.load_state_dict(clock)
+        if clock is not None and len(clock["clock_s"]) == exchange.num_nodes:
+            exchange.load_state_dict(clock)
+
+
+def _name_file(source: int, topic: str) -> Path:
+    return Path(f"the {topic.partition('/')[0]} of node {source}")
 
 
 class _Seals:
@@ -200,8 +148,9 @@ class _Seals:
 class _StorePost(Post):
     """Files wait in the run's store, so a process that returns finds them. Those of a node have its row."""
 
-    def __init__(self, session: Session, meeting: Meeting) -> None:
-        super().__init__(session, meeting.nodes, Traffic(), Meters())
+    def __init__(self, session: Session, meeting: RunMeeting) -> None:
+        super().__init__(session)
+        self.nodes = [node for node in meeting.nodes if node != HUB]
         self._meeting = meeting
         self._latest: dict[str, tuple[bytes, File | None]] = {}  # by key, with its head
         self._seals = _Seals(session.run_id) if is_invited() else None
@@ -210,15 +159,15 @@ class _StorePost(Post):
 
     def _put(self, source: int, target: int, topic: str, packets: Packets, metadata: dict[str, Any]) -> None:
         for kind, packet in packets.items():
-            self.counts.sent(source, kind, packet.nbytes, raw_nbytes(packet.numel, packet.dtype))
+            self._exchange.counts.sent(source, kind, packet.nbytes, raw_nbytes(packet.numel, packet.dtype))
         if source != HUB:
-            metadata["row"] = self.make_row(source)
+            metadata["row"] = self._make_row(source)
         data = encode_file(topic.partition("/")[0], metadata, packets.values())
         key = f"{topic}/{source}/{target}"
         if self._seals is not None and target == HUB:
             data = self._seals.seal(data, key)
         other_nbytes = len(data) - sum(packet.nbytes for packet in packets.values())
-        self.counts.sent(source, REPORT, other_nbytes, other_nbytes)
+        self._exchange.counts.sent(source, REPORT, other_nbytes, other_nbytes)
         starts = range(0, len(data), _CHUNK_NBYTES)
         for index, start in enumerate(starts):
             self._meeting.post(f"{key}/{index}", data[start : start + _CHUNK_NBYTES])
@@ -244,7 +193,7 @@ class _StorePost(Post):
         else:
             file = decode_file(content, _name_file(source, topic))
             nbytes = sum(map(len, file.packets))
-            self.counts.received(target, "all", nbytes, nbytes)
+            self._exchange.counts.received(target, "all", nbytes, nbytes)
         self._latest[key] = (head, file)
         return file
 
@@ -282,7 +231,4 @@ class _StorePost(Post):
         raise PeerError(f"node {HUB} is lost, and has not returned within {patience_s:g} s")
 
     def list_rows(self) -> list[Row]:
-        return [self.make_row(self._session.node), *self._rows.values()]
-
-    def wait_for_all(self) -> None:
-        self._meeting.gather(None)
+        return [*super().list_rows(), *self._rows.values()]

@@ -15,9 +15,11 @@ from PIL import Image
 from torch.utils.data import ConcatDataset, DataLoader, Dataset, IterableDataset, Subset, TensorDataset
 
 from dance import data
-from dance.gan.builtin.data.node_data import RunData
+from dance.gan import RunConfig
+from dance.gan.builtin.data.node_data import RunData, run_data
 from dance.gan.builtin.launch.processes import map_data_file, write_data_file
 
+CONFIG = RunConfig(d_nodes=2)
 COLOUR = np.random.default_rng(0).integers(0, 256, (8, 12, 10, 3), dtype=np.uint8)
 IMAGES = torch.from_numpy(COLOUR).permute(0, 3, 1, 2)
 LABELS = np.arange(8) % 4
@@ -198,13 +200,25 @@ def test_its_way_to_other_processes() -> None:
     pair = data.from_dataset(PICTURES, PICTURES[:1], name="pair")
     assert torch.equal(pair.images[:1], pair.test_images)
     for one in (mine, pair, data.load("gaussians")):
-        with write_data_file(RunData(parts=[], real=one, num_classes=one.num_classes)) as file:
-            back = map_data_file(file.fileno()).real
+        with write_data_file(CONFIG, RunData(parts=[], real=one, num_classes=one.num_classes)) as file:
+            back = map_data_file(CONFIG, file.fileno()).real
         assert isinstance(back, data.ImageData)
         assert (back.test_images is back.images) == (one.test_images is one.images)
         for field in fields(one):
             here, there = getattr(one, field.name), getattr(back, field.name)
             assert torch.equal(here, there) if isinstance(here, torch.Tensor) else here == there
+
+
+def test_processes_get_divided_images_once() -> None:
+    config = RunConfig(partition="classes:5", d_nodes=2)
+    digits = run_data(config)
+    with write_data_file(config, digits) as file:
+        nbytes = file.tell()
+        parts = map_data_file(config, file.fileno()).parts
+    assert nbytes < 1.2 * digits.real.images.nbytes  # An image has 256 bytes, and its label 8.
+    for part, expected in zip(parts, digits.parts, strict=True):
+        assert torch.equal(part.images, expected.images)
+        assert torch.equal(part.labels, expected.labels)
 
 
 class Broken(Own):

@@ -15,7 +15,7 @@ import dance
 from dance.errors import DanceError
 from dance.gan import AcganConfig, FlganConfig, GossipganConfig, Loss, RunConfig, run
 from dance.gan.builtin.config.named_settings import apply_settings, parse_setting, read_config_file
-from dance.gan.builtin.config.validation import validate
+from dance.gan.builtin.config.validation import check_world_size, validate
 from dance.gan.builtin.run import train
 from dance.policy import Fixed
 
@@ -100,10 +100,10 @@ def test_a_world_of_another_size_is_refused(monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setenv("RANK", "0")
     monkeypatch.setenv("WORLD_SIZE", "3")
     with pytest.raises(ValueError, match=r"3 processes.*needs 5.*--nproc-per-node 5"):
-        validate(RunConfig())
-    validate(RunConfig(d_nodes=2))
+        check_world_size(RunConfig())
+    check_world_size(RunConfig(d_nodes=2))
     with pytest.raises(ValueError, match=r"simulate.*torchrun started 3"):
-        validate(RunConfig(simulate=True))
+        check_world_size(RunConfig(simulate=True))
 
 
 def test_a_config_survives_json() -> None:

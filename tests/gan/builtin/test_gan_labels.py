@@ -79,7 +79,7 @@ def test_the_labels_of_a_sample_take_turns() -> None:
 
 def test_batches_keep_images_and_labels_together() -> None:
     own = part()
-    batches = Batches(images=own, size=5, seed=0, node=1)
+    batches = Batches(data=own, size=5, seed=0, node=1)
     assert own.labels is not None
     for step in range(4):
         for image, label in zip(batches.batch(step), batches.labels(step), strict=True):

@@ -87,7 +87,7 @@ def test_learning_rates_fall_to_zero_in_a_line() -> None:
 
 
 def test_epochs_show_every_image_once_in_an_order_of_their_own() -> None:
-    source = Batches(images=IMAGES, size=5, seed=3, node=1)
+    source = Batches(data=NodeData(images=IMAGES), size=5, seed=3, node=1)
     first, second = ([source.batch(4 * epoch + k) for k in range(4)] for epoch in range(2))
     for epoch in (first, second):
         assert torch.equal(torch.cat(epoch).flatten(1).sort(0).values, IMAGES.flatten(1).sort(0).values)

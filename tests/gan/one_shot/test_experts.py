@@ -157,14 +157,16 @@ def test_one_node_and_nodes_of_few_images_learn_what_they_have() -> None:
     for nodes, least in (([coloured(300, 200)], 100), ([coloured(300, 200), coloured(200, 350)], 10_000)):
         summaries, plan = planned_for(nodes, least)
         for images, summary, weights in zip(nodes, summaries, plan.weights, strict=True):
-            own = Batches(images=images, size=7, seed=1, node=1)
+            own = Batches(data=NodeData(images=images), size=7, seed=1, node=1)
             weighted = replace(own, weights=image_weights(thumbnails(images), summary, weights))
             assert all(torch.equal(own.batch(k), weighted.batch(k)) for k in range(200))
 
 
 def test_an_epoch_has_each_image_as_often_as_its_weight() -> None:
     weights = torch.tensor([0.0, 0.25, 2.5, 0.75, 1.5] * 4, dtype=torch.float64)
-    batches = Batches(images=torch.arange(20.0).view(20, 1), size=20, seed=0, node=0, weights=weights)
+    batches = Batches(
+        data=NodeData(images=torch.arange(20.0).view(20, 1)), size=20, seed=0, node=0, weights=weights
+    )
     epochs = torch.stack(
         [torch.bincount(batches.batch(k).long().flatten(), minlength=20) for k in range(400)]
     )

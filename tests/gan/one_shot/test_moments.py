@@ -109,7 +109,7 @@ def test_a_run_that_lacks_a_node_sends_nothing() -> None:
     nodes.post.nodes.remove(2)
     with pytest.raises(DanceError, match="needs every node, and lacks node 2"):
         nodes.run()
-    assert nodes.post.counts.bytes_sent == 0
+    assert nodes.post.network.exchange.counts.bytes_sent == 0
 
 
 def test_too_few_images_are_an_error() -> None:

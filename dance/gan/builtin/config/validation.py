@@ -49,11 +49,8 @@ def check_names(config: RunConfig) -> None:
                 raise ValueError(f"{name}: expected {expected}, got a {type(element).__name__}; {remedy}")
 
 
-def validate(config: RunConfig, *, world_size: bool = True) -> None:
-    """Raises ValueError, naming value and remedy, for errors that need no data or processes to find.
-
-    With `world_size`, and under torchrun, it also checks that the run has as many processes as it needs.
-    """
+def validate(config: RunConfig) -> None:
+    """Raises ValueError, naming value and remedy, for errors that need no data or processes to find."""
     check_names(config)
     _check_types(config)
     check_device(config.device)
@@ -77,8 +74,6 @@ def validate(config: RunConfig, *, world_size: bool = True) -> None:
         config.node_links()
     except ValueError as error:
         raise refusal("links", str(error)) from None
-    if world_size and under_torchrun():
-        _check_world_size(config)
 
 
 def _check_types(config: RunConfig) -> None:
@@ -274,8 +269,10 @@ def _check_topology(config: RunConfig) -> None:
         raise refusal("topology", f"{graph} does not reach consensus; use ring")
 
 
-def _check_world_size(config: RunConfig) -> None:
+def check_world_size(config: RunConfig) -> None:
     """Refuses a number of torchrun processes that differs from the number that the run needs."""
+    if not under_torchrun():
+        return
     world_size = int(os.environ["WORLD_SIZE"])
     if config.simulate and world_size > 1:
         problem = f"all nodes live in one process, but torchrun started {world_size}"

@@ -17,7 +17,7 @@ class Batches:
     """Serves images in batches. An epoch is one seeded permutation, without its last incomplete batch.
 
     Attributes:
-        images: The node's images, with or without labels.
+        data: The node's images, with or without labels.
         size: The batch size.
         seed: The seed of the run.
         node: The id of the node, which also seeds the permutations.
@@ -25,7 +25,7 @@ class Batches:
         device: The device of the batches, which keeps a copy of all images. None is the CPU.
     """
 
-    images: Tensor | NodeData
+    data: NodeData
     size: int
     seed: int
     node: int
@@ -37,11 +37,7 @@ class Batches:
     @property
     def per_epoch(self) -> int:
         """The number of batches per epoch."""
-        return len(self.images) // self.size
-
-    @property
-    def data(self) -> NodeData:
-        return self.images if isinstance(self.images, NodeData) else NodeData(images=self.images)
+        return len(self.data) // self.size
 
     def batch(self, step: int) -> Tensor:
         """Returns batch number `step` since the run began. The order of calls does not matter."""
@@ -56,7 +52,7 @@ class Batches:
         epoch, batch_index = divmod(step, self.per_epoch)
         if epoch not in self._order:
             generator = rng(self.seed, epoch, self.node, "epoch", "data")
-            order = torch.randperm(len(self.images), generator=generator)
+            order = torch.randperm(len(self.data), generator=generator)
             if self.weights is not None:
                 order = _resample_indices(self.weights, generator)[order]
             self._order.clear()

@@ -13,6 +13,9 @@ from functools import partial
 from itertools import chain
 from typing import Any
 
+import torch
+from torch import Tensor
+
 from dance.base.records import convert
 from dance.base.store import hash_bytes
 from dance.base.write_text import escape_invisible
@@ -26,12 +29,26 @@ from dance.gan.builtin.config import RunConfig
 TEST = 0
 Datasets = Mapping[int, ImageData]  # those of this process, by number
 Gather = Callable[[Any], list[Any]]  # takes a JSON value, and returns that of each process
+_NUM_PROJECTIONS = 4
 _MAX_LISTED_NODES = 8  # whose numbers of images are printed
 
 
 def gather_alone(value: object) -> list[Any]:
     """The `Gather` of a process that has all nodes."""
     return [json.loads(json.dumps(value))]
+
+
+def find_differing_node(matrix: Tensor, tolerance: float, gather: Gather) -> int | None:
+    """Returns the first node whose matrix differs from node 0's, judging by a few random projections."""
+    generator = torch.Generator().manual_seed(0)
+    num_rows, num_columns = matrix.shape
+    projections = []
+    for _ in range(_NUM_PROJECTIONS):
+        row_signs = torch.randint(2, (num_rows,), generator=generator).to(matrix) * 2 - 1
+        column_signs = torch.randint(2, (num_columns,), generator=generator).to(matrix) * 2 - 1
+        projections.append(float(row_signs @ matrix @ column_signs) / matrix.numel() ** 0.5)
+    rows = torch.tensor(gather(projections), dtype=torch.float64)
+    return next((node for node, row in enumerate(rows) if ((row - rows[0]).abs() > tolerance).any()), None)
 
 
 @dataclass(frozen=True)
@@ -51,13 +68,13 @@ def _hash_names(names: Sequence[str]) -> str:
 
 def gather_infos(config: RunConfig, datasets: Datasets, gather: Gather) -> list[FolderInfo]:
     """Returns the info of each D-Node. A private run keeps the true numbers of images to itself."""
-    own_infos = []
+    local_infos = []
     for number in sorted(datasets.keys() - {TEST}):
         data = datasets[number]
         count = config.batch_size if config.is_private else len(data.images)
         digest = _hash_names(data.class_names)
-        own_infos.append(asdict(FolderInfo(count, data.shape, data.num_classes, digest, data.value_range)))
-    return convert(list(chain.from_iterable(gather(own_infos))), list[FolderInfo])
+        local_infos.append(asdict(FolderInfo(count, data.shape, data.num_classes, digest, data.value_range)))
+    return convert(list(chain.from_iterable(gather(local_infos))), list[FolderInfo])
 
 
 def join_classes(datasets: Datasets, gather: Gather, *, shares: bool) -> tuple[Datasets, tuple[str, ...]]:
@@ -66,11 +83,12 @@ def join_classes(datasets: Datasets, gather: Gather, *, shares: bool) -> tuple[D
     Only a process that ``shares`` tells the others the names of its classes, and changes its labels.
     """
     labelled = {number: data for number, data in datasets.items() if shares and data.labels is not None}
-    own_lists = [get_class_names(data) for number, data in labelled.items() if number != TEST]
-    lists = set(convert(list(chain.from_iterable(gather(own_lists))), list[tuple[str, ...]]))
-    if not lists:
+    local_classes = [get_class_names(data) for number, data in labelled.items() if number != TEST]
+    class_lists = set(convert(list(chain.from_iterable(gather(local_classes))), list[tuple[str, ...]]))
+    if not class_lists:
         return datasets, ()
-    classes = lists.pop() if len(lists) == 1 else index_classes([list(chain.from_iterable(lists))]).names
+    all_names = list(chain.from_iterable(class_lists))
+    classes = tuple(all_names) if len(class_lists) == 1 else index_classes([all_names]).names
     for number, data in labelled.items():
         if set(get_class_names(data)) <= set(classes):
             labelled[number] = renumber_classes(data, classes)

@@ -5,9 +5,10 @@ Standalone pools all images in one place. In a private run even the metadata of 
 
 from __future__ import annotations
 
-from collections.abc import Container, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
@@ -55,9 +56,6 @@ class NodeData:
     def __len__(self) -> int:
         return len(self.images)
 
-    def __getitem__(self, index: Any) -> Tensor:
-        return self.images[index]
-
     @property
     def shape(self) -> torch.Size:
         return self.images.shape
@@ -82,38 +80,45 @@ class RunData:
     value_range: tuple[float, float] | None = None
 
 
+def read_files(config: RunConfig, history: LabelHistory = NEW_RUN) -> ImageData | Datasets:
+    """Reads what `config.data` names. The `history` decides which labels an ambiguous table has."""
+    check_revealed(config.data)
+    if config.partition == FOLDERS:
+        return read_folders(config, history)
+    images = load_as_before(config.data, make_image_fit(config), history.had_labels)
+    return history.restore_reading(images, make_image_fit(config), partial(_divide_labels, config))
+
+
 def run_data(
     config: RunConfig,
-    data: ImageData | Datasets | None = None,
+    images: ImageData | Datasets | None = None,
     gather: Gather = folders.gather_alone,
     *,
-    history: LabelHistory = NEW_RUN,
+    shares_classes: bool = True,
 ) -> RunData:
-    """Reads and divides the data of a run: `data` if given, else the data that `config.data` names.
+    """Divides the images, or describes them to the other processes. Without any it calls `read_files`.
 
-    The `history` of a resumed run decides whether an ambiguous table has labels, and in which column.
+    Only the Datasets of a caller may lack classes, and so a process that has those ``shares_classes``.
     Raises ValueError or DanceError that names the problem and the remedy.
     """
-    if data is None:
-        check_revealed(config.data)
-    if config.partition == FOLDERS:
-        assert not isinstance(data, ImageData)
-        datasets = read_folders(config, history) if data is None else data
-        result = _join_folders(config, datasets, gather, are_given=data is not None)
+    if images is None:
+        return run_data(config, read_files(config), gather, shares_classes=False)
+    if isinstance(images, ImageData):
+        data = _divide_dataset(config, images)
     else:
-        if not isinstance(data, ImageData):
-            data = load_as_before(config.data, make_image_fit(config), history.had_labels)
-            data = history.restore_reading(data, make_image_fit(config), partial(_divide_labels, config))
-        result = _divide_dataset(config, data)
-    _check_data_fits(config, result, data.name if isinstance(data, ImageData) else config.data)
-    return result
+        data = _join_folders(config, images, gather, shares_classes=shares_classes)
+    name = images.name if isinstance(images, ImageData) else config.data
+    counts = {f"D-Node {number} of {len(data.parts)}": len(part) for number, part in enumerate(data.parts, 1)}
+    check_sizes(config, counts, "use fewer --d-nodes")
+    _check_data_fits(config, data, name)
+    return data
 
 
 def describe_images(config: RunConfig, data: RunData) -> dict[str, Any]:
     """Returns a checkpoint's metadata about the run's images: shape, classes and range."""
-    lists = [each.class_names for each in (data.real, *data.parts) if each is not None]
+    class_lists = [each.class_names for each in (data.real, *data.parts) if each is not None]
     numbers = tuple(map(str, range(config.num_classes)))
-    class_names = next((names for names in lists if len(names) == config.num_classes), numbers)
+    class_names = next((names for names in class_lists if len(names) == config.num_classes), numbers)
     value_range = (data.real and data.real.value_range) or data.value_range
     if is_private(config):  # a range measured on the images would reveal something about them
         value_range = declared_range(config)
@@ -125,7 +130,7 @@ def describe_images(config: RunConfig, data: RunData) -> dict[str, Any]:
 
 
 def _divide_labels(config: RunConfig, data: ImageData) -> list[Tensor | None]:
-    return [part.labels for part in divide_into_parts(config, data, own_numbers=())]
+    return [part.labels for part in divide_into_parts(config, data, local_numbers=())]
 
 
 def _divide_dataset(config: RunConfig, data: ImageData) -> RunData:
@@ -142,20 +147,18 @@ def _divide_dataset(config: RunConfig, data: ImageData) -> RunData:
     return RunData(parts=parts, real=data, num_classes=data.num_classes, lines=lines)
 
 
-def _join_folders(config: RunConfig, datasets: Datasets, gather: Gather, *, are_given: bool) -> RunData:
-    """Only the Datasets of a caller may lack classes, and so tell the other nodes their names."""
+def _join_folders(config: RunConfig, datasets: Datasets, gather: Gather, *, shares_classes: bool) -> RunData:
     for data in datasets.values():
         check_labels(data)
     datasets = {number: hide_private_metadata(config, data) for number, data in datasets.items()}
     classes: tuple[str, ...] = ()
     if config.conditional and not config.is_private:
-        datasets, classes = folders.join_classes(datasets, gather, shares=are_given)
+        datasets, classes = folders.join_classes(datasets, gather, shares=shares_classes)
     if config.conditional:
         datasets = folders.order_classes(datasets, folders.gather_infos(config, datasets, gather))
     infos = folders.gather_infos(config, datasets, gather)
     test_data = datasets.get(TEST)
     folders.check_compatible(infos, test_data, conditional=config.conditional)
-    _check_sizes(config, config.batch_size, [info.num_images for info in infos], "its own images")
 
     parts = [_make_part(datasets.get(number), info, classes) for number, info in enumerate(infos, start=1)]
     lines = folders.describe_skipped_files(datasets)
@@ -238,17 +241,17 @@ def adopt_num_classes(config: RunConfig, data: RunData) -> RunConfig:
 
 
 def divide_into_parts(
-    config: RunConfig, data: ImageData, own_numbers: Container[int] | None = None
+    config: RunConfig, data: ImageData, local_numbers: Container[int] | None = None
 ) -> list[NodeData]:
-    """Returns each D-Node's images, or one part if they are pooled. Raises ValueError if one has too few.
+    """Returns each D-Node's images, or one part if they are pooled.
 
-    If `own_numbers` are given, all other D-Nodes get meta tensors.
+    If `local_numbers` are given, all other D-Nodes get meta tensors.
     """
     parts = []
     for number, index_array in enumerate(_partition_indices(config, data), start=1):
         indices = torch.from_numpy(np.asarray(index_array))
         labels = None if data.labels is None else data.labels[indices]
-        if own_numbers is None or number in own_numbers:
+        if local_numbers is None or number in local_numbers:
             images = data.images[indices]
         else:
             images = torch.empty(len(indices), *data.shape, device="meta")
@@ -259,39 +262,30 @@ def divide_into_parts(
 
 def _partition_indices(config: RunConfig, data: ImageData) -> Sequence[NDArray[np.int64]]:
     """Returns the indices of the images in each part."""
-    if config.algorithm == "standalone":
-        num_parts = 1
-        method = "iid"
-        batch_size = config.batch_size * config.d_nodes
-    else:
-        num_parts = config.d_nodes
-        method = config.partition
-        batch_size = config.batch_size
     if is_one_node(config):
-        empty_parts = [np.arange(0) for _ in range(num_parts - 1)]
+        empty_parts = [np.arange(0) for _ in range(config.d_nodes - 1)]
         return [np.arange(len(data.images)), *empty_parts]
     labels_or_count = len(data.images) if data.labels is None else data.labels
-    parts = partition(labels_or_count, method, num_parts, config.seed)
-    _check_sizes(config, batch_size, [len(indices) for indices in parts], f"{data.name} ({method})")
-    return parts
+    if config.algorithm == "standalone":
+        return partition(labels_or_count, "iid", 1, config.seed)
+    return partition(labels_or_count, config.partition, config.d_nodes, config.seed)
 
 
-def _check_sizes(config: RunConfig, batch_size: int, counts: Sequence[int], data_name: str) -> None:
-    """Raises ValueError if a D-Node has too few images: for a batch, or for fitting Gaussians."""
-    min_count = min(counts)
-    problem = f"D-Node {counts.index(min_count) + 1} of {len(counts)} holds only {min_count} of {data_name}"
-    remedy = "use fewer --d-nodes"
-    if config.algorithm == "gaussians":
-        if min_count < MIN_CLUSTER_IMAGES:
-            raise ValueError(
-                f"{config.algorithm}: a node needs {MIN_CLUSTER_IMAGES} images, but {problem}; {remedy}"
-            )
-    elif min_count < batch_size:
-        # A pooled run multiplies the flag's value by the number of nodes.
-        max_flag_value = min_count * config.batch_size // batch_size
-        if max_flag_value:
-            remedy = f"use --batch-size {max_flag_value}, or fewer --d-nodes"
-        raise ValueError(f"batch_size: {batch_size} images per batch, but {problem}; {remedy}")
+def check_sizes(config: RunConfig, counts: Mapping[str, int], remedy: str) -> None:
+    """Raises ValueError if a node has too few images for Gaussians or a batch. ``counts`` are by its name."""
+    if config.is_private:  # The counts are secret, and sums need no minimum.
+        return
+    name, count = min(counts.items(), key=itemgetter(1))
+    problem = f"{escape_invisible(name)} holds only {count}"
+    if (config.algorithm == "gaussians" or config.paints) and count < MIN_CLUSTER_IMAGES:
+        method = "gaussians" if config.algorithm == "gaussians" else "--model painter"
+        raise ValueError(f"{method}: a node needs {MIN_CLUSTER_IMAGES} images, but {problem}; {remedy}")
+    num_pooled = config.d_nodes if config.algorithm == "standalone" else 1
+    batch_size = config.batch_size * num_pooled
+    if config.algorithm != "gaussians" and count < batch_size:
+        if count >= num_pooled:
+            remedy = f"use --batch-size {count // num_pooled}, or {remedy}"
+        raise refusal("batch_size", f"{batch_size} images per batch, but {problem}; {remedy}")
 
 
 def is_private(config: RunConfig) -> bool:

@@ -41,12 +41,6 @@ def make_image_fit(config: RunConfig) -> Fit:
     )
 
 
-def locate_folders(config: RunConfig) -> dict[int, Path]:
-    """Returns the folders of this process's D-Nodes. Raises DanceError if one is missing."""
-    is_alone = _count_local_d_nodes(config) == 1
-    return {number: node_folder(Path(config.data), number, is_alone) for number in list_own_numbers(config)}
-
-
 def _count_local_d_nodes(config: RunConfig) -> int:
     rank = find_rank(config)
     if rank is None:
@@ -60,8 +54,9 @@ def _count_local_d_nodes(config: RunConfig) -> int:
 
 def read_folders(config: RunConfig, history: LabelHistory) -> Datasets:
     """Reads the folders of this process's D-Nodes, and at the hub any test images."""
-    folders = locate_folders(config)
     root = Path(config.data)
+    is_alone = _count_local_d_nodes(config) == 1
+    folders = {number: node_folder(root, number, is_alone) for number in list_own_numbers(config)}
     if find_rank(config) in (None, HUB) and root.is_dir() and (test_folder := find_test_folder(root)):
         folders[TEST] = test_folder
     fit = make_image_fit(config)

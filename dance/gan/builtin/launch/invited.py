@@ -21,27 +21,14 @@ from dance.errors import DanceError
 from dance.gan.builtin.config import AUTO, RunConfig
 from dance.gan.builtin.config.named_settings import list_given, list_settings
 from dance.gan.builtin.config.validation import validate
-from dance.gan.builtin.launch.hub_settings import follow_hub
+from dance.gan.builtin.launch.hub_settings import INVITED_SETTINGS, follow_hub
 from dance.gan.builtin.output.report import SITES
 from dance.gan.common.ranks import MAX_RESTARTS
 from dance.gan.common.settings import refusal
 from dance.sites.invitation import HUB, Invitation
-from dance.sites.plan import FIT_SETTINGS, Job, Plan
+from dance.sites.plan import Job, Plan
 from dance.sites.tunnel import say
 
-# Settings, and groups of them, that a site takes from the hub. None of them is a path.
-SHARED = (
-    "algorithm", "d_nodes", "g_nodes", "rounds", "seed", "megabytes", "outlier", "checkpoint_every",
-    "image_size", "image_fit", "image_channels", "image_range", "augment", "mirror",
-    "conditional", "num_classes", "label_shares", "epsilon", "delta", "secure_sums",
-    "model", "generator", "discriminator", "d_norm", "latent", "g_widths", "d_widths", "channels",
-    "attention", "grow_rounds", "mixture", "mixture_weight", "batch_size", "local_steps",
-    "d_optimizer", "g_optimizer", "d_learning_rate", "g_learning_rate", "d_decay_rounds", "g_decay_rounds",
-    "beta1", "beta2", "loss", "gradient_penalty", "r1", "r1_every", "ema",
-    "codec", "codecs", "round_ms", "virtual_seconds", "extra_steps", "sectors",
-    "evaluate_every", "evaluate_at", "evaluate_images", "evaluate_accuracy",
-    "layout", "topology", "acgan", "mdgan", "flgan", "gossipgan", "experts",
-)  # fmt: skip
 _TRAIN_FOLDER_NAME = re.compile(r"(?<![a-z])(?:train|training|trn)(?![a-z])", re.IGNORECASE)
 
 
@@ -97,10 +84,10 @@ class HubJob(Job):
         """Returns the number of nodes at the site `name`, whatever its invitation allows."""
         return self._num_hub_ranks if name == HUB else 1
 
-    def settings(self, ranks: Sequence[str]) -> Mapping[str, Any]:
+    def settings(self, ranks: Sequence[str]) -> Mapping[str, Mapping[str, Any]]:
         """Returns the settings that are sent to all sites."""
         settings = list_settings(self._make_config(ranks))
-        return {name: value for name, value in settings.items() if _is_shared(name)}
+        return {"train": {name: value for name, value in settings.items() if name in INVITED_SETTINGS}}
 
     def check(self, plan: Plan) -> None:
         """Accepts every plan: the hub has made it."""
@@ -131,7 +118,7 @@ class SiteJob(Job):
         if "data" not in named:
             raise refusal("data", "a site needs the folder of its images, for example --data photos")
         self._config = replace(config, partition="folders")
-        self._given = list_given(config, named)
+        self._explicit = list_given(config, named)
         self._has_spent_epsilon = False
 
     def num_ranks(self, name: str, invited: int) -> int:
@@ -152,19 +139,8 @@ class SiteJob(Job):
 
     def config_for(self, plan: Plan) -> RunConfig:
         """Returns the settings of this site's node. Raises ValueError if it rejects one of the hub's."""
-        if not plan.settings or FIT_SETTINGS in plan.settings:
-            raise ValueError(plan.describe_command())
-        for name in plan.settings:
-            if not _is_shared(name):
-                raise ValueError(f"the hub has sent {name!r}, which sites refuse; compare the versions")
-        config = follow_hub(self._config, self._given, plan.settings)
+        config = follow_hub(self._config, self._explicit, plan.read_settings("train", INVITED_SETTINGS))
         return replace(config, resume=config.resume or (AUTO if plan.resumes else None))
-
-
-def _is_shared(name: str) -> bool:
-    """Returns whether the allow-list has a setting, or the group of a dotted one."""
-    group, _, _ = name.partition(".")
-    return group in SHARED
 
 
 def _has_training_images(root: Path) -> bool:

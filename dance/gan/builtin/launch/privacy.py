@@ -7,48 +7,37 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
-from pathlib import Path
 
 from dance.base.write_text import escape_invisible
 from dance.data import ImageData
-from dance.data.sets.sources import list_dataset_names
 from dance.gan.builtin.config import HUB, RunConfig
 from dance.gan.builtin.data.folders import TEST, Datasets
 from dance.gan.builtin.data.node_data import FOLDERS, RunData, is_one_node, is_private
-from dance.gan.builtin.data.reading import find_rank, locate_folders
+from dance.gan.builtin.data.reading import find_rank
 from dance.gan.common.settings import refusal
 from dance.gan.one_shot.private import account
 from dance.gan.one_shot.private.terms import describe_unprotected, params_of
 
 
-def check_before_reading(config: RunConfig, user_data: ImageData | Datasets | None) -> None:
+def check_unprotected(config: RunConfig, images: ImageData | Datasets) -> None:
     """Raises DanceError if a node with a limit is to run without noise, before it sends even a count."""
-    if config.is_private:
+    if config.is_private or config.algorithm == "standalone":
         return
-    if isinstance(user_data, ImageData):
-        account.check([user_data.source], None)
-    elif user_data is not None:
-        account.check([data.source for number, data in user_data.items() if number != TEST], None)
-    elif config.partition == FOLDERS:
-        account.check(locate_folders(config).values(), None)
-    elif config.data not in list_dataset_names() and Path(config.data).exists():
-        account.check([Path(config.data)], None)
+    if isinstance(images, ImageData):
+        account.check([images.source], None)
+    else:
+        account.check([data.source for number, data in images.items() if number != TEST], None)
 
 
-def check_limits(config: RunConfig, data: RunData) -> None:
-    """Raises DanceError if a run of any algorithm would exceed a privacy limit; nothing is spent."""
-    sources = [part.source for part in data.parts]
-    if not config.is_private:
-        if config.algorithm != "standalone":
-            account.check(sources, None)
-        return
-    if config.resume is not None:  # A resumed private run has nothing left to send.
+def check_budget(config: RunConfig, data: RunData) -> None:
+    """Raises DanceError if a private run would exceed a limit; nothing is spent."""
+    if not config.is_private or config.resume is not None:  # A resumed one has nothing left to send.
         return
     if config.secure_sums and is_one_node(config):
         raise refusal(
             "secure_sums", "without --partition folders private images are one node; add that, or drop it"
         )
-    account.check(sources, params_of(config, data.parts[0].shape[1:]))
+    account.check([part.source for part in data.parts], params_of(config, data.parts[0].shape[1:]))
 
 
 def redact(config: RunConfig, data: RunData) -> RunData:

@@ -6,6 +6,7 @@ import json
 import pickle
 import tempfile
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from typing import IO
 
@@ -13,7 +14,8 @@ import torch
 
 from dance.errors import DanceError, NonFiniteError
 from dance.gan.builtin.config import HUB, RunConfig
-from dance.gan.builtin.data.node_data import RunData
+from dance.gan.builtin.data.node_data import FOLDERS, RunData, divide_into_parts, is_private
+from dance.gan.builtin.data.reading import list_own_numbers
 from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.output.commands import RUN, resume_command
 from dance.gan.builtin.output.following import Follower, OnEvaluation
@@ -21,8 +23,10 @@ from dance.gan.builtin.output.reports import Result
 from dance.gan.common.ranks import import_modules, launch_ranks
 
 
-def write_data_file(data: RunData) -> IO[bytes]:
+def write_data_file(config: RunConfig, data: RunData) -> IO[bytes]:
     """Returns an open file without a name, so that the images in it disappear with the run."""
+    if config.partition != FOLDERS and not is_private(config):
+        data = replace(data, parts=[])  # They are copies of the images in `real`, which each node divides.
     file = tempfile.TemporaryFile()  # noqa: SIM115  # closed by the caller
     try:
         torch.save(data, file)
@@ -35,10 +39,12 @@ def write_data_file(data: RunData) -> IO[bytes]:
     return file
 
 
-def map_data_file(descriptor: int) -> RunData:
+def map_data_file(config: RunConfig, descriptor: int) -> RunData:
     """Maps the file of `write_data_file` into memory. It is trusted: our own launcher has written it."""
     data: RunData = torch.load(f"/dev/fd/{descriptor}", mmap=True, weights_only=False)
-    return data
+    if data.parts or data.real is None:
+        return data
+    return replace(data, parts=divide_into_parts(config, data.real, list_own_numbers(config)))
 
 
 def train_in_processes(

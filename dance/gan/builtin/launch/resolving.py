@@ -10,19 +10,24 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
+import torch
+
 from dance.errors import UnavailableError
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.defaults import NETWORK_SETTINGS, with_learning_rates, with_model_defaults
 from dance.gan.builtin.config.named_settings import apply_settings, list_given
 from dance.gan.builtin.config.settings import CODECS, IGNORED, OWN_SETTINGS, PAINTER, PAINTER_SIDES, Algorithm
 from dance.gan.builtin.config.validation import find_unsupported_by_painter, list_refused_settings
+from dance.gan.builtin.data.node_data import RunData
 from dance.gan.builtin.launch.resuming import load_resumed_config, resolve_auto_resume
+from dance.gan.builtin.models.gaussians import MIN_CLUSTER_IMAGES
 from dance.gan.common.pretrained import resnet18
 from dance.gan.common.settings import format_flag
 from dance.gan.one_shot.private.terms import apply_implied_settings, check_private
 
 _DEFAULT_ALGORITHM = next(iter(OWN_SETTINGS))
 _MAX_GAUSSIANS_SIDE = 32  # in pixels, of the images for which that algorithm is the default
+_MAX_GAUSSIANS_CLASSES = 50  # up to this many, their default size has a multi-direction cluster per class
 _POINTS_DATASET = "gaussians"  # the dataset of points in the plane
 # Settings by which a user asks for other networks than the painter's.
 _NON_PAINTER_SETTINGS = {"model", "g_widths", "d_widths", "channels", "r1", "r1_every"}
@@ -67,6 +72,19 @@ class Images:
     """(channels, height, width)."""
     fill_classes: bool = True
     """Whether the nodes have enough images of every class to fit Gaussians, which sketches are too."""
+
+
+def describe_for_choice(config: RunConfig, data: RunData) -> Images | None:
+    """Returns None if a node has too few images to fit Gaussians."""
+    if min(map(len, data.parts)) < MIN_CLUSTER_IMAGES:
+        return None
+    if not config.conditional:
+        return Images(data.parts[0].shape[1:])
+    node_labels = [part.labels for part in data.parts if part.labels is not None]
+    counts = torch.stack([labels.bincount(minlength=data.num_classes) for labels in node_labels])
+    # A cluster needs enough images of one class at one node, and each class and each node needs a cluster.
+    has_clusters = min(int(counts.amax(0).min()), int(counts.amax(1).min())) >= MIN_CLUSTER_IMAGES
+    return Images(data.parts[0].shape[1:], has_clusters and data.num_classes <= _MAX_GAUSSIANS_CLASSES)
 
 
 @dataclass(frozen=True, kw_only=True)

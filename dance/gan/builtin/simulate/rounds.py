@@ -154,7 +154,7 @@ class ModelParallel(Layout):
     def _judge(self, node: int, fakes: Tensor, inputs: Inputs) -> Verdict:
         """Without weights, the gradient is that of the generator's loss, and no logits are needed."""
         d_node = self.sites[node].d_node
-        num_images = len(d_node.batches.images)
+        num_images = len(d_node.batches.data)
         with self.network.computing(node, FEEDBACK):
             if not self._is_weighted:
                 return Verdict(torch.empty(0), d_node.compute_feedback(fakes, inputs), num_images)

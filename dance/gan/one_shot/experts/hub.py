@@ -17,6 +17,7 @@ from dance.codecs import Codec
 from dance.codecs.packet import derive_seed
 from dance.gan.builtin.config import HUB, RunConfig
 from dance.gan.builtin.models.build import build_generator, build_student, net_shape
+from dance.gan.builtin.models.gaussians import is_valid_fit
 from dance.gan.builtin.models.mixture import Mixture
 from dance.gan.builtin.models.painter import Fit, layout
 from dance.gan.builtin.models.weights import (
@@ -34,9 +35,10 @@ from dance.gan.builtin.optimizers import set_rate
 from dance.gan.builtin.output.finished import FinishedGenerator, read_experts
 from dance.gan.builtin.process import node_device, say
 from dance.gan.common.torch_defaults import rng, seeded
+from dance.gan.one_shot.container import File
 from dance.gan.one_shot.experts.plan import make_plan
 from dance.gan.one_shot.experts.summary import EXPERT, Summary
-from dance.gan.one_shot.messages import Form, Packets, Slot, decode, fit_form
+from dance.gan.one_shot.messages import Packets, Slot, decode, decode_packet, fit_form
 
 BATCH = 128
 # Factor on the GAN's learning rate: unlike a discriminator, the distillation target is fixed.
@@ -58,9 +60,7 @@ class Hub:
         net = build_generator(config, shape)
         self.initial_theta = read_weights(net)
         self.thetas: dict[int, Tensor] = {}
-        self._fixed_state = read_untrained(
-            net
-        )  # the initial buffers and the frozen parameters, which no node sends
+        self._fixed_state = read_untrained(net)  # initial buffers and frozen parameters, which no node sends
         self._fits: dict[int, Fit] = {}  # the sketches of painters
         self._student: dict[str, Tensor] = {}
 
@@ -76,12 +76,15 @@ class Hub:
             self.shares[node - 1] = share * (sum(sizes) / sum(self.sizes))
         return dict(zip(summaries, plan.weights, strict=True))
 
-    def generator_form(self, codec: Codec | None) -> Form:
-        """Returns the form of `Expert.encode_generator`."""
+    def read_generator(self, file: File, codec: Codec | None) -> Packets:
+        """Returns the result of `Expert.encode_generator` in a file. Raises DanceError for any other."""
         form = {EXPERT: Slot(codec, self.initial_theta.shape)}
-        if self.config.paints:
-            form |= fit_form(layout(net_shape(self.config, self.shape)))
-        return form
+        if not self.config.paints:
+            return file.read_message(form)
+        message = file.read_message(form | fit_form(layout(net_shape(self.config, self.shape))))
+        if not is_valid_fit(decode_packet(message["clusters"]), len(self.config.drawn_shares)):
+            raise file.make_error("its sketches have no images, or unknown classes")
+        return message
 
     def receive(self, generators: Mapping[int, Packets]) -> None:
         """Adds these generators to those received earlier. It changes no dict, so a copy can preview some."""

@@ -7,7 +7,6 @@ wanted. It trains on meanwhile, and sends the next one when the hub has confirme
 from __future__ import annotations
 
 import copy
-import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -24,7 +23,7 @@ from dance.errors import PeerError
 from dance.gan.attached.saving.checkpoint_files import CheckpointFiles
 from dance.gan.builtin.config import HUB, ROUND_MS, RunConfig
 from dance.gan.builtin.config.simulation import WHOLE
-from dance.gan.builtin.meeting import SharedError, find_differing_node
+from dance.gan.builtin.data.folders import find_differing_node
 from dance.gan.builtin.models.build import build_generator, build_student, is_custom
 from dance.gan.builtin.models.weights import flatten
 from dance.gan.builtin.output.finished import FinishedGenerator
@@ -32,11 +31,19 @@ from dance.gan.builtin.output.reports import Output, Saver, explain_divergence, 
 from dance.gan.builtin.output.rows import is_spent
 from dance.gan.builtin.process import say
 from dance.gan.builtin.session import Session
+from dance.gan.common.meeting import SharedError
 from dance.gan.one_shot.container import File
 from dance.gan.one_shot.experts.hub import Hub
 from dance.gan.one_shot.experts.node import Expert
-from dance.gan.one_shot.experts.summary import CENTRE, CLUSTERS, EXPERT, PLAN_FORM, WEIGHT, summary_form
-from dance.gan.one_shot.messages import NONE, Form, Packets, decode_packet
+from dance.gan.one_shot.experts.summary import (
+    CENTRE,
+    CLUSTERS,
+    EXPERT,
+    WEIGHT,
+    read_summary,
+    read_weights,
+)
+from dance.gan.one_shot.messages import NONE, Packets
 from dance.gan.one_shot.post import Post, open_post
 from dance.policy import Auto, Send
 from dance.policy.base import ask
@@ -104,11 +111,10 @@ def _train_to_pause(session: Session, post: Post, nodes: list[_Node]) -> bool:
     config = session.config
     rounds_done = min(node.expert.rounds_done for node in nodes)
     pause = find_next_pause(config, max(rounds_done, session.rounds_done))  # A simulated hub may be ahead.
-    num_rounds = (
-        _ROUNDS_IN_A_ROW if len(nodes) > 1 and config.compute is None else 1
-    )  # which is set per round
+    # The times of --compute are drawn for each round.
+    num_rounds = _ROUNDS_IN_A_ROW if len(nodes) > 1 and config.compute is None else 1
     while rounds_done < pause:
-        post.begin_round(rounds_done)
+        post.network.exchange.round = rounds_done
         rounds_done = min(rounds_done + num_rounds, pause)
         for node in nodes:
             node.train(rounds_done)
@@ -117,7 +123,7 @@ def _train_to_pause(session: Session, post: Post, nodes: list[_Node]) -> bool:
             session.output.advance(rounds_done)
         if session.meeting is not None:
             session.meeting.rounds_done = rounds_done
-        if session.stop.is_requested or is_spent(config, post.list_rows, post.virtual_s):
+        if session.stop.is_requested or is_spent(config, post.list_rows, post.network.virtual_s):
             return True
     session.rounds_done = rounds_done
     return rounds_done >= config.rounds
@@ -128,15 +134,8 @@ def _get_fixed_codec(config: RunConfig, kind: str) -> Codec | None:
     return None if text == "auto" else dance.codec(text)
 
 
-def _make_summary_form(session: Session) -> Form | None:
-    """Returns None if the run makes no plan."""
-    config = session.config
-    if config.experts.plan == "none" or config.d_nodes < 2 or config.resume is not None:
-        return None
-    shape = session.data.parts[0].shape[1:]
-    return summary_form(
-        shape, _get_fixed_codec(config, CENTRE), by_features=config.experts.plan == "features"
-    )
+def _makes_plan(config: RunConfig) -> bool:
+    return config.experts.plan != "none" and config.d_nodes > 1 and config.resume is None
 
 
 class _Node:
@@ -155,11 +154,12 @@ class _Node:
         self.saved_post = self.expert.load(session.checkpoints).get("post", {})
 
     def send_summary(self) -> None:
-        if form := _make_summary_form(self._session):
-            codec = self._choose_codec(CENTRE, math.prod(form[CENTRE].shape), num_rounds=1)
-            with self._post.charge_time(self.node):
-                packets = self.expert.summary.encode(codec)
-            self._post.send(self.node, HUB, "summary", packets)
+        if not _makes_plan(self._config):
+            return
+        with self._post.network.computing(self.node, 0.0):
+            summary = self.expert.summary
+        codec = self._choose_codec(CENTRE, summary.centres.numel(), num_rounds=1)
+        self._post.send(self.node, HUB, "summary", summary.encode(codec))
 
     def follow_plan(self) -> None:
         """A node that has trained with other weights starts again. They are zero if the plan lacks it."""
@@ -167,7 +167,7 @@ class _Node:
         self._sent_round = file.parse(_Progress).round
         if not file.packets:
             return
-        weights = decode_packet(file.read_message(PLAN_FORM)[WEIGHT])
+        weights = read_weights(file)
         old_weights = torch.zeros(CLUSTERS) if self.expert.weights is None else self.expert.weights
         if torch.equal(weights, old_weights):
             return
@@ -179,7 +179,7 @@ class _Node:
 
     def train(self, rounds: int) -> None:
         while self.expert.rounds_done < rounds:
-            with self._post.charge_time(self.node, share=WHOLE):
+            with self._post.network.computing(self.node, WHOLE):
                 self.expert.train_round()
 
     def report(self, *, is_last: bool) -> None:
@@ -227,7 +227,7 @@ class _Node:
         if codec := _get_fixed_codec(self._config, kind):
             return codec
         # Only a simulation measures the link from the hub. Otherwise a node sends the smallest packet.
-        link = self._post.links.get((HUB, self.node), LinkMeter())
+        link = self._post.network.exchange.links.get((HUB, self.node), LinkMeter())
         budget_s = (self._config.round_ms or ROUND_MS) / 1e3 * max(1, num_rounds)
         send = Send(kind=kind, target=str(HUB), round=0, numel=numel, links=[link], budget_s=budget_s)
         return ask(Auto(_CANDIDATES), send)
@@ -263,18 +263,26 @@ class _Hub:
             self._arrivals = {node: number for node, number in arrivals if node <= len(parts)}
 
     def send_plans(self) -> None:
-        form = _make_summary_form(self._session)
-        if form is not None and not self._plans:
-            summaries = self._read_messages(self._post.collect("summary"), form, CENTRE)
-            if len(summaries) > 1:
-                with self._post.charge_time(HUB):
-                    self._plans = {node: row.tolist() for node, row in self._hub.plan(summaries).items()}
+        if _makes_plan(self._config) and not self._plans:
+            self._make_plans()
         for node in self._post.nodes:
             weights = torch.tensor(self._plans.get(node, [0.0] * CLUSTERS))
             packets = {WEIGHT: dance.encode(weights, NONE)} if self._plans else {}
             self._post.send(HUB, node, "plan", packets, round=self._arrivals.get(node, 0))
         self._confirm("plan/receipt", self._rounds_done)
         self._output.begin(self._rounds_done)
+
+    def _make_plans(self) -> None:
+        codec = _get_fixed_codec(self._config, CENTRE)
+        by_features = self._config.experts.plan == "features"
+        summaries = {
+            node: read_summary(file, self._hub.shape, codec, by_features=by_features)
+            for node, file in self._post.collect("summary").items()
+        }
+        self._drop_outliers(summaries, CENTRE)
+        if len(summaries) > 1:
+            with self._post.network.computing(HUB, 0.0):
+                self._plans = {node: row.tolist() for node, row in self._hub.plan(summaries).items()}
 
     def _confirm(self, topic: str, rounds_done: int) -> None:
         for node in self._post.nodes:
@@ -309,24 +317,23 @@ class _Hub:
 
     def _receive(self, files: Mapping[int, File]) -> bool:
         """Returns whether any report has a generator."""
-        form = self._hub.generator_form(_get_fixed_codec(self._config, EXPERT))
-        generators = self._read_messages(
-            {node: file for node, file in files.items() if file.packets}, form, EXPERT
-        )
+        codec = _get_fixed_codec(self._config, EXPERT)
+        generators = {
+            node: self._hub.read_generator(file, codec) for node, file in files.items() if file.packets
+        }
+        self._drop_outliers(generators, EXPERT)
         if generators:
             self._hub.receive(generators)
         self._arrivals |= {node: files[node].parse(_Progress).round for node in generators}
         return bool(generators)
 
-    def _read_messages(self, files: Mapping[int, File], form: Form, kind: str) -> dict[int, Packets]:
-        """Leaves out a node whose values of this kind are much larger than those of the others."""
-        messages = {node: file.read_message(form) for node, file in files.items()}
+    def _drop_outliers(self, messages: dict[int, Packets], kind: str) -> None:
+        """Removes the messages whose values of this kind are much larger than those of the others."""
         if self._config.outlier is not None and messages:
             sizes = {node: size_of(message[kind]) for node, message in messages.items()}
             for node, reason in outliers(sizes, self._config.outlier).items():
                 say(f"the message of node {node} is left out: {reason}")
                 del messages[node]
-        return messages
 
     def _preview(self) -> FinishedGenerator | None:
         """A simulation sees the generators, with the codec's error, without sending them."""
@@ -353,7 +360,7 @@ class _Hub:
             rows = self._post.list_rows()
             self._output.note_rows(rows)
             self._save()
-            has_spent = self._output.is_spent(lambda: rows, self._post.virtual_s)
+            has_spent = self._output.is_spent(lambda: rows, self._post.network.virtual_s)
             is_done = (has_spent or self._rounds_done >= self._config.rounds) and self._distill()
             generator = self._hub.generator
             self._output.end(
@@ -366,7 +373,7 @@ class _Hub:
         if not self._config.experts.distil:
             return True
         try:
-            with self._session.stop.allow_interruption(), self._post.charge_time(HUB):
+            with self._session.stop.allow_interruption(), self._post.network.computing(HUB, 0.0):
                 self._hub.finish()
         except KeyboardInterrupt:
             say("stopped before that was done; --resume starts it again")

@@ -21,7 +21,8 @@ import dance
 from dance.codecs import Codec
 from dance.gan.builtin.data.node_data import NodeData
 from dance.gan.builtin.models.gaussians import assign_clusters, k_means
-from dance.gan.one_shot.messages import NONE, Form, Packets, Slot, decode_packet
+from dance.gan.one_shot.container import File
+from dance.gan.one_shot.messages import NONE, Packets, Slot, decode_packet
 from dance.gan.scores.classifier import photograph_network
 
 CLUSTERS = 32  # of a node, at most
@@ -30,7 +31,6 @@ CENTRE = "centre"
 COUNT = "count"
 WEIGHT = "weight"
 EXPERT = "expert"
-PLAN_FORM = {WEIGHT: Slot(NONE, (CLUSTERS,))}
 SUMMARY_SEED = 0  # fixed for all runs and nodes: a summary may be made before its run
 # The minimum number of images per cluster: a mean of few images reveals those images.
 MIN_CLUSTER_SIZE = 100
@@ -63,10 +63,24 @@ class Summary(NamedTuple):
         return cls(decode_packet(message[CENTRE]), decode_packet(message[COUNT]))
 
 
-def summary_form(image_shape: Sequence[int], codec: Codec | None, *, by_features: bool = False) -> Form:
-    """Returns the form of `Summary.encode`."""
+def read_summary(
+    file: File, image_shape: Sequence[int], codec: Codec | None, *, by_features: bool = False
+) -> Packets:
+    """Returns the result of `Summary.encode` in a summary, or in a plan, where it follows the weights."""
     numel = SIZE + CLASS_SIZE if by_features else math.prod(thumbnail_shape(image_shape))
-    return {CENTRE: Slot(codec, (CLUSTERS, numel)), COUNT: Slot(NONE, (CLUSTERS,))}
+    form = {CENTRE: Slot(codec, (CLUSTERS, numel)), COUNT: Slot(NONE, (CLUSTERS,))}
+    message = file.read_message(form, first_index=int(file.kind == "plan"))
+    if decode_packet(message[COUNT]).min() < 0:
+        raise file.make_error("a count of images is negative")
+    return message
+
+
+def read_weights(plan: File) -> Tensor:
+    """Returns a plan's sampling weight for each cluster of its node."""
+    weights = plan.read_tensor(0, NONE, (CLUSTERS,))
+    if weights.min() < 0:
+        raise plan.make_error("a weight is negative")
+    return weights
 
 
 def thumbnail_shape(image_shape: Sequence[int]) -> tuple[int, int, int]:

@@ -2,6 +2,6 @@
 
 node, planning, hub            the steps of a node, and the hub's first and last
 gaussians, private             a node's only step, without and with differential privacy
-fields, node_plan              the shared metadata of the files, and a node's plan
+fields, node_plan              what all files say of their node, and a node's plan
 show                           describes a file, so that a site can inspect what it sends
 """

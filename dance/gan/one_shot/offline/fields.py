@@ -1,4 +1,4 @@
-"""Metadata that several kinds of offline files have: names, classes, and the shape and conversion of images.
+"""What all offline files say of their node and its images, and the loading of those images.
 
 A file comes from another site. So it is read by `File.parse`, into records that check their fields.
 """
@@ -7,18 +7,22 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Annotated, Literal
 
 from msgspec import Meta
 
 from dance.base.records import Finite
 from dance.base.write_text import escape_invisible
-from dance.data import ImageData
-from dance.data.common.images import format_shape, get_class_names, suggest_image_size
+from dance.data import ImageData, load
+from dance.data.common.images import describe_dataset, format_shape, get_class_names, suggest_image_size
 from dance.errors import DanceError
 from dance.gan.builtin.config import RunConfig
-from dance.gan.builtin.data.node_data import check_labels
-from dance.gan.one_shot.container import File
+from dance.gan.builtin.config.validation import validate
+from dance.gan.builtin.data.node_data import check_labels, make_image_fit
+from dance.gan.builtin.process import say
+from dance.gan.one_shot.container import File, prepare_output
+from dance.gan.one_shot.private import account
 
 # The settings that convert images to one shape. A node's summary holds them, and its plan repeats them.
 CONVERSION_SETTINGS = ("image_size", "image_fit", "image_channels", "image_range")
@@ -57,18 +61,19 @@ class NodeFields:
 
 
 @dataclass(frozen=True, kw_only=True)
-class ClassFields:
-    """The class names in a summary, a plan or a generator. There are none without labels."""
+class ExpertFields(NodeFields):
+    """The fields of a summary, a plan and a generator. There are no `classes` without labels."""
 
     classes: Annotated[tuple[str, ...], Meta(max_length=_MAX_CLASSES)] = ()
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         if len(set(self.classes)) < len(self.classes):
             raise ValueError("one of its classes comes twice")
 
 
 @dataclass(frozen=True, kw_only=True)
-class SummaryFields(NodeFields):
+class SummaryFields(ExpertFields):
     """The fields of a summary, which its plan repeats."""
 
     images: Annotated[int, Meta(ge=1, le=1 << 40)]
@@ -80,20 +85,36 @@ def check_name(name: str, source: str = "--name") -> None:
         raise ValueError(f"{source}: {name!r} must be 1 to {_MAX_NAME_LENGTH} visible characters")
 
 
-def list_classes(images: ImageData) -> tuple[str, ...]:
-    """Returns the names of the classes of images. Raises DanceError if they have no labels."""
+def begin_file(name: str, out: str | Path, config: RunConfig) -> Path:
+    """Checks the arguments of a node's first step, before it reads any image. Returns the path to write."""
+    check_name(name)
+    validate(config)
+    return prepare_output(out)
+
+
+def load_images(data: str | Path | ImageData, config: RunConfig) -> ImageData:
+    """Raises DanceError if they cannot be read, or lack the labels of a conditional run."""
+    images = data if isinstance(data, ImageData) else load(data, make_image_fit(config))
     check_labels(images)
-    if images.labels is None:
+    if config.conditional and images.labels is None:
         raise DanceError(
             f"{escape_invisible(images.name)} has no labels; put each class into a folder of its own"
         )
-    return get_class_names(images)
+    return images
+
+
+def load_unprotected_images(data: str | Path | ImageData, name: str, config: RunConfig) -> ImageData:
+    """Loads a node's images for a method without noise. Raises DanceError if they have a privacy limit."""
+    images = load_images(data, config)
+    account.check([images.source], None)
+    say(f"{escape_invisible(name)}: {describe_dataset(images)}")
+    return images
 
 
 def list_nonempty_classes(images: ImageData) -> list[str]:
     """Returns the names of the classes that have training images."""
-    names = list_classes(images)
     assert images.labels is not None
+    names = get_class_names(images)
     return [names[label] for label in sorted(set(images.labels.tolist()))]
 
 
@@ -101,6 +122,33 @@ def describe_images(images: ImageData, config: RunConfig) -> dict[str, object]:
     """Returns a file's metadata about the images: shape, value range, and how they were converted."""
     conversion = {name: getattr(config, name) for name in CONVERSION_SETTINGS}
     return {"shape": images.shape, "range": images.value_range, **conversion}
+
+
+def index_by_name(files: Sequence[File]) -> dict[str, File]:
+    """Returns the files by the names of their nodes, sorted by name. Copies of a file count once."""
+    files_by_name: dict[str, File] = {}
+    for file in files:
+        name = file.parse(NodeFields).name
+        first_file = files_by_name.setdefault(name, file)
+        if first_file.digest != file.digest:
+            remedy = (
+                "give each node a --name of its own" if file.kind == "summary" else "join into another --out"
+            )
+            raise DanceError(
+                f"{escape_invisible(first_file.path)} and {escape_invisible(file.path)} are both the "
+                f"{file.noun} of {escape_invisible(name)}, and differ; leave out the older one, or {remedy}"
+            )
+    return dict(sorted(files_by_name.items()))
+
+
+def check_labelled_alike(files: Sequence[File]) -> None:
+    """Raises DanceError if only some of these summaries or Gaussians have classes."""
+    paths = {bool(file.metadata.get("classes")): escape_invisible(file.path) for file in reversed(files)}
+    if len(paths) > 1:
+        raise DanceError(
+            f"{paths[True]} has labels, and {paths[False]} has none; make all files with --conditional, or "
+            "all without"
+        )
 
 
 def read_common_format(files: Sequence[File]) -> tuple[tuple[int, int, int], tuple[float, float] | None]:

@@ -22,27 +22,25 @@ from dance.base.records import PositiveInt
 from dance.base.threads import use_torch_threads
 from dance.base.write_text import escape_invisible
 from dance.data import ImageData
-from dance.data.common.images import describe_dataset
+from dance.data.common.images import get_class_names
 from dance.data.common.label_text import adopt_spellings
-from dance.errors import DanceError
 from dance.gan.builtin.config import RunConfig
-from dance.gan.builtin.config.validation import validate
-from dance.gan.builtin.data.node_data import NodeData, check_labels
-from dance.gan.builtin.models.gaussians import MIN_CLUSTER_IMAGES, Layout, is_valid_fit
+from dance.gan.builtin.data.node_data import NodeData
+from dance.gan.builtin.models.gaussians import MIN_CLUSTER_IMAGES, Layout
 from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.builtin.process import say
 from dance.gan.common.torch_defaults import plain_torch
-from dance.gan.one_shot.container import File, prepare_output, write
-from dance.gan.one_shot.gaussians import RANK, fit_node, merge
-from dance.gan.one_shot.messages import decode, encode_fit, fit_form
+from dance.gan.one_shot.container import File, write
+from dance.gan.one_shot.gaussians import RANK, fit_node, merge, read_fit
+from dance.gan.one_shot.messages import encode_fit
 from dance.gan.one_shot.offline.fields import (
     NodeFields,
-    check_name,
+    begin_file,
+    check_labelled_alike,
     describe_images,
-    list_classes,
     list_nonempty_classes,
+    load_unprotected_images,
 )
-from dance.gan.one_shot.offline.node import load_unprotected_images
 
 KIND = "gaussians"
 
@@ -79,17 +77,12 @@ def gaussians(
 
         gaussians("photos", "clinic-a", "clinic-a.gaussians", RunConfig(conditional=True))
     """
-    check_name(name)
-    out = prepare_output(out)
-    if config is None:
-        config = RunConfig()
-    validate(config, world_size=False)
+    config = config or RunConfig()
+    out = begin_file(name, out, config)
     if config.epsilon is not None:
         raise ValueError("--epsilon: Gaussians add no noise; use `dance by-hand private`")
-    images = load_unprotected_images(data, config)
-    say(f"{escape_invisible(name)}: {describe_dataset(images)}")
-    check_labels(images)
-    classes = list(list_classes(images)) if config.conditional else []
+    images = load_unprotected_images(data, name, config)
+    classes = list(get_class_names(images)) if config.conditional else []
     with use_torch_threads(1):
         node_data = NodeData(images=images.images, labels=images.labels)
         fit = fit_node(replace(config, num_classes=images.num_classes), node_data, 1)
@@ -116,16 +109,12 @@ def gaussians(
 def merge_gaussians(files: Sequence[File]) -> tuple[FinishedGenerator, tuple[str, ...]]:
     """Merges files of one image shape. Returns the generator, and the names of the classes with images."""
     shape = files[0].parse(NodeFields).shape
+    check_labelled_alike(files)
     fits = []
     cluster_names_by_file = []
     listed_classes: list[str] = []
     for file in files:
         fit, file_classes = _read_fit(file, shape)
-        if bool(file_classes) != bool(files[0].metadata["classes"]):
-            raise DanceError(
-                f"only one of {escape_invisible(files[0].path)} and {escape_invisible(file.path)} has "
-                f"labels; make all files with --conditional, or all without"
-            )
         fits.append(fit)
         file_classes = adopt_spellings(file_classes, listed_classes)
         cluster_names_by_file.append(_name_clusters(fit, file_classes))
@@ -146,10 +135,7 @@ def _read_fit(file: File, shape: tuple[int, int, int]) -> tuple[dict[str, Tensor
     fields = file.parse(_Fields)
     if fields.clusters * math.prod(shape) > len(file.raw):  # A cluster's mean takes one byte per element.
         raise file.make_error(f"clusters is {fields.clusters}")
-    layout = Layout(shape=shape, clusters=fields.clusters, rank=fields.rank)
-    fit = decode(file.read_message(fit_form(layout)))
-    if not is_valid_fit(fit["clusters"], len(fields.classes)):
-        raise file.make_error("its clusters have no images, or unknown classes")
+    fit = read_fit(file, Layout(shape=shape, clusters=fields.clusters, rank=fields.rank), len(fields.classes))
     counts, _ = fit["clusters"].T
     return {key: tensor[counts > 0] for key, tensor in fit.items()}, fields.classes
 

@@ -16,14 +16,13 @@ from typing import Any
 from dance.base.files import lock_folder, write_atomic
 from dance.base.threads import use_torch_threads
 from dance.base.write_text import escape_invisible
-from dance.data import ImageData, load
+from dance.data import ImageData
 from dance.data.common.images import format_shape
 from dance.distributed.exchange import Count
 from dance.errors import DanceError
 from dance.gan.builtin.config import HUB
 from dance.gan.builtin.config.defaults import with_model_defaults
 from dance.gan.builtin.config.settings import OFFLINE_PLAN_FIELDS
-from dance.gan.builtin.data.node_data import make_image_fit
 from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.builtin.output.folder import RunFolder
@@ -35,16 +34,17 @@ from dance.gan.builtin.stopping import Stop
 from dance.gan.common.torch_defaults import plain_torch
 from dance.gan.one_shot.container import File, read
 from dance.gan.one_shot.experts.hub import Hub
-from dance.gan.one_shot.offline.fields import NodeFields, read_common_format
+from dance.gan.one_shot.offline.fields import NodeFields, index_by_name, load_images, read_common_format
 from dance.gan.one_shot.offline.gaussians import KIND as GAUSSIANS
 from dance.gan.one_shot.offline.gaussians import merge_gaussians
-from dance.gan.one_shot.offline.node_plan import index_by_name, read_generator, read_plan
+from dance.gan.one_shot.offline.node_plan import NodePlan, read_plan
 from dance.gan.one_shot.offline.private import KIND as PRIVATE
 from dance.gan.one_shot.offline.private import merge_private
 from dance.gan.one_shot.private.terms import describe_guarantee
 from dance.gan.scores.scorer import Evaluation
 
 _DIGEST_LENGTH = 16  # in the names of the copies of files without a plan
+_COMMON_TO_PLANS = ("run", "names", "shape", "range", "classes", "config")  # of one run
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -171,8 +171,8 @@ def _read_planned_names(files: Mapping[str, File], reference: File) -> tuple[str
     """Returns the names of all nodes in the reference's plan. Raises DanceError for a file of another."""
     plan = read_plan(reference)
     for name, file in files.items():
-        # The plans of one run differ only in the node's number and share.
-        if replace(read_plan(file), number=plan.number, share=plan.share) != plan:
+        other_plan = read_plan(file)
+        if any(getattr(other_plan, field) != getattr(plan, field) for field in _COMMON_TO_PLANS):
             raise DanceError(
                 f"{escape_invisible(file.path)} is of another plan than {escape_invisible(reference.path)}; "
                 f"join those of one plan, and let {escape_invisible(name)} train with that one"
@@ -197,19 +197,15 @@ def _merge_experts(files: Sequence[File], reference: File) -> _Mixture:
     hub = Hub(config, plan.shape)
     shares = {}
     for file in files:
-        node_plan = read_plan(file)
+        node_plan = file.parse(NodePlan)
         shares[node_plan.number] = node_plan.share
-        hub.receive({node_plan.number: read_generator(file, plan, hub)})
+        hub.receive({node_plan.number: hub.read_generator(file, plan.codec)})
 
     # Only the sum of the missing nodes' shares is known, so they get equal parts of it.
-    num_nodes = len(plan.names)
-    num_missing = num_nodes - len(files)
-    missing_share = 0.0
-    share_per_missing_node = 0.0
-    if num_missing > 0:
-        missing_share = max(0.0, 1.0 - sum(shares.values()))
-        share_per_missing_node = missing_share / num_missing
-    hub.shares = [shares.get(number, share_per_missing_node) for number in range(1, num_nodes + 1)]
+    num_missing = len(plan.names) - len(files)
+    missing_share = max(0.0, 1.0 - sum(shares.values())) if num_missing else 0.0
+    numbers = range(1, len(plan.names) + 1)
+    hub.shares = [shares[number] if number in shares else missing_share / num_missing for number in numbers]
     hub.finish()
     return _Mixture(hub.generator, plan.classes, missing_share)
 
@@ -276,8 +272,7 @@ def _copy_inputs(inputs: _Inputs, folder: Path) -> None:
 
 def _load_real_data(data: str | Path | ImageData, file: File, shape: tuple[int, int, int]) -> ImageData:
     """Loads the hub's real images, converted like those of `file`. Raises ValueError for another shape."""
-    fit = make_image_fit(file.parse(NodeFields).conversion)
-    images = data if isinstance(data, ImageData) else load(data, fit)
+    images = load_images(data, file.parse(NodeFields).conversion)
     if images.shape != shape:
         raise ValueError(
             f"--data: images in {escape_invisible(images.name)} are {format_shape(images.shape)}, and the "

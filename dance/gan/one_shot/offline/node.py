@@ -13,20 +13,16 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from torch import Tensor
-
-import dance
 from dance.base.files import lock_folder
 from dance.base.threads import use_torch_threads
 from dance.base.write_text import escape_invisible
-from dance.data import ImageData, load
-from dance.data.common.images import describe_dataset, format_shape, renumber_classes
+from dance.data import ImageData
+from dance.data.common.images import format_shape, renumber_classes
 from dance.data.common.label_text import adopt_spellings
 from dance.errors import DanceError
 from dance.gan.builtin.config import HUB, RunConfig
 from dance.gan.builtin.config.settings import ExpertsConfig
-from dance.gan.builtin.config.validation import validate
-from dance.gan.builtin.data.node_data import NodeData, RunData, make_image_fit
+from dance.gan.builtin.data.node_data import NodeData, RunData
 from dance.gan.builtin.migration import migrate_expert
 from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.output.finished import FinishedGenerator
@@ -42,28 +38,23 @@ from dance.gan.one_shot.container import File, prepare_output, read, write
 from dance.gan.one_shot.experts.node import Expert
 from dance.gan.one_shot.experts.summary import (
     CLUSTERS,
-    PLAN_FORM,
     SUMMARY_SEED,
-    WEIGHT,
     Summary,
+    read_summary,
+    read_weights,
     summarise,
-    summary_form,
     thumbnails,
 )
-from dance.gan.one_shot.messages import Packets, decode_packet
 from dance.gan.one_shot.offline.fields import (
-    CONVERSION_SETTINGS,
-    NodeFields,
     SummaryFields,
-    check_name,
+    begin_file,
     describe_images,
     list_nonempty_classes,
+    load_unprotected_images,
 )
-from dance.gan.one_shot.offline.node_plan import NodePlan, read_plan
-from dance.gan.one_shot.private import account
+from dance.gan.one_shot.offline.node_plan import CENTRES_CODEC, read_plan
 
 _RUN_ID_LENGTH = 16  # of the plan's digest
-_CENTRES_CODEC = dance.codec("int8")
 # Centres come back rounded to 8 bits of values up to 1.
 _CENTRE_TOLERANCE = 1 / 127
 _COUNT_TOLERANCE_PERCENT = 1  # of all images, for the sum of the differences of the clusters' sizes
@@ -93,37 +84,16 @@ def summary(
 
         summary("photos", "clinic-a", "clinic-a.summary", RunConfig(image_size=32))
     """
-    check_name(name)
-    out = prepare_output(out)
-    if config is None:
-        config = RunConfig()
-    validate(replace(config, conditional=False), world_size=False)
-    images = load_unprotected_images(data, config)
-    say(f"{escape_invisible(name)}: {describe_dataset(images)}")
+    config = config or RunConfig()
+    out = begin_file(name, out, replace(config, conditional=False))
+    images = load_unprotected_images(data, name, config)
     with use_torch_threads(1):
         image_summary = summarise(thumbnails(images.images), CLUSTERS, SUMMARY_SEED)
     metadata = {"name": name, "images": len(images.images), **describe_images(images, config)}
     if config.conditional:
         metadata["classes"] = list_nonempty_classes(images)
-    write(out, "summary", metadata, image_summary.encode(_CENTRES_CODEC).values())
+    write(out, "summary", metadata, image_summary.encode(CENTRES_CODEC).values())
     return out
-
-
-def read_summary(file: File, shape: tuple[int, int, int]) -> Packets:
-    """Returns the checked summary of images of this shape, from a summary file or a plan file."""
-    first_index = len(PLAN_FORM) if file.kind == "plan" else 0
-    message = file.read_message(summary_form(shape, _CENTRES_CODEC), first_index)
-    if float(Summary.decode(message).counts.min()) < 0:
-        raise file.make_error("a count of images is negative")
-    return message
-
-
-def read_weights(plan: File) -> Tensor:
-    """Returns a plan's sampling weight for each cluster of its node."""
-    weights = decode_packet(plan.read_message(PLAN_FORM)[WEIGHT])
-    if float(weights.min()) < 0:
-        raise plan.make_error("a weight is negative")
-    return weights
 
 
 @plain_torch()
@@ -162,32 +132,46 @@ def train(
     check_device(device)
     plan_file = read(plan, "plan")
     node_plan = read_plan(plan_file)
-    node_plan = replace(node_plan, config=replace(node_plan.config, device=device))
-    images = load_unprotected_images(data, plan_file.parse(NodeFields).conversion)
-    say(f"{escape_invisible(node_plan.name)}: {describe_dataset(images)}")
+    reading = replace(node_plan.conversion, conditional=bool(node_plan.classes))
+    images = load_unprotected_images(data, node_plan.name, reading)
     if node_plan.classes:
         images = _relabel(images, node_plan.classes)
     out = prepare_output(out)
     run_folder = out.with_suffix(".run") if folder is None else Path(folder).expanduser()
     if run_folder == out:
         raise ValueError(f"--out: {out} is the name of the folder for checkpoints; end it in .generator")
-    config = _make_standalone_config(node_plan.config, images.name, run_folder, threads)
+    config = replace(node_plan.config, device=device, threads=threads, data=images.name, out=str(run_folder))
 
     with lock_folder(run_folder, secrets.token_hex(7), say), use_torch_threads(1):
-        expert = _build_expert(images, plan_file, node_plan)
+        expert = Expert(config, NodeData(images=images.images, labels=images.labels), node_plan.number)
+        if mismatch := _find_mismatch(images, expert.summary, plan_file):
+            raise DanceError(
+                f"the images in {escape_invisible(images.name)} are not those that "
+                f"{escape_invisible(node_plan.name)} has summarised: {mismatch}; give the same --data as for "
+                "`dance by-hand summary` and the plan of this node, or start again with a summary of these "
+                "images"
+            )
+        if config.experts.plan != "none":
+            expert.follow_plan(read_weights(plan_file))
         with use_torch_threads(threads):
-            result = _train_expert(expert, config, images, node_plan.name, plan_file.digest)
+            result = _train_expert(expert, images, node_plan.name, plan_file.digest)
             if not result.interrupted:
-                _write_generator(
-                    out, expert.encode_generator(node_plan.codec, result.rounds), plan_file, node_plan
+                metadata = {key: value for key, value in plan_file.metadata.items() if key != "images"}
+                metadata[RELATIVE] = True  # Files without this mark are sampled as earlier versions did.
+                write(
+                    out,
+                    "generator",
+                    metadata,
+                    expert.encode_generator(node_plan.codec, result.rounds).values(),
                 )
     return result
 
 
-def _train_expert(
-    expert: Expert, config: RunConfig, images: ImageData, name: str, plan_digest: str
-) -> Result:
-    """Writes pictures, metrics and checkpoints as a run does. Those of another plan are set aside."""
+def _train_expert(expert: Expert, images: ImageData, name: str, plan_digest: str) -> Result:
+    """Writes pictures, metrics and checkpoints as a standalone run. Those of another plan are set aside."""
+    config = replace(
+        expert.config, algorithm="standalone", d_nodes=1, experts=ExpertsConfig(), codecs={}, simulate=True
+    )
     run_id = plan_digest[:_RUN_ID_LENGTH]
     checkpoints = config.folder / "checkpoints" / run_id
     if not any(checkpoints.glob("*/*.json")) and (newest := checkpoint.latest(config.folder)):
@@ -230,66 +214,16 @@ def _relabel(images: ImageData, classes: tuple[str, ...]) -> ImageData:
     return renumber_classes(images, classes)
 
 
-def _make_standalone_config(config: RunConfig, data_name: str, folder: Path, threads: int) -> RunConfig:
-    """Returns the plan's settings as those of a run with one node, which sends no messages."""
-    return replace(
-        config,
-        algorithm="standalone",
-        d_nodes=1,
-        experts=ExpertsConfig(),
-        codecs={},
-        data=data_name,
-        out=str(folder),
-        threads=threads,
-        simulate=True,
-    )
-
-
-def _build_expert(images: ImageData, plan_file: File, plan: NodePlan) -> Expert:
-    """Builds the node's GAN, which samples its images with the plan's weights."""
-    expert = Expert(plan.config, NodeData(images=images.images, labels=images.labels), plan.number)
-    mismatch = _find_mismatch(images, expert.summary, plan_file, plan.shape)
-    if mismatch is not None:
-        raise DanceError(
-            f"the images in {escape_invisible(images.name)} are not those that {escape_invisible(plan.name)} "
-            f"has summarised: {mismatch}; give the same --data as for `dance by-hand summary` and the plan "
-            f"of this node, or start again with a summary of these images"
-        )
-    if plan.config.experts.plan != "none":
-        expert.follow_plan(read_weights(plan_file))
-    return expert
-
-
-def _find_mismatch(
-    images: ImageData, image_summary: Summary, plan_file: File, plan_shape: tuple[int, int, int]
-) -> str | None:
+def _find_mismatch(images: ImageData, image_summary: Summary, plan_file: File) -> str | None:
     """Says how the images differ from those that the plan was made for, or returns None."""
-    plan_summary = Summary.decode(read_summary(plan_file, plan_shape))
-    if images.shape != plan_shape:
-        return f"they are {format_shape(images.shape)}, and the plan is for {format_shape(plan_shape)}"
-    num_images = len(images.images)
-    num_planned_images = plan_file.parse(SummaryFields).images
-    if num_images != num_planned_images:
-        return f"they are {num_images:,}, and the plan is for {num_planned_images:,}"
+    planned = plan_file.parse(SummaryFields)
+    plan_summary = Summary.decode(read_summary(plan_file, planned.shape, CENTRES_CODEC))
+    if images.shape != planned.shape:
+        return f"they are {format_shape(images.shape)}, and the plan is for {format_shape(planned.shape)}"
+    if len(images.images) != planned.images:
+        return f"they are {len(images.images):,}, and the plan is for {planned.images:,}"
     count_error = (image_summary.counts - plan_summary.counts).abs().sum()
-    if count_error > num_images * _COUNT_TOLERANCE_PERCENT / 100:
-        return "their clusters differ"
     centre_error = (image_summary.centres - plan_summary.centres).abs().max()
-    if centre_error > _CENTRE_TOLERANCE:
+    if count_error > planned.images * _COUNT_TOLERANCE_PERCENT / 100 or centre_error > _CENTRE_TOLERANCE:
         return "their clusters differ"
     return None
-
-
-def _write_generator(out: Path, message: Packets, plan_file: File, plan: NodePlan) -> None:
-    metadata = plan.to_json()
-    for name in CONVERSION_SETTINGS:
-        metadata[name] = getattr(plan_file.parse(NodeFields), name)
-    metadata[RELATIVE] = True  # Files without this mark are sampled as earlier versions did.
-    write(out, "generator", metadata, message.values())
-
-
-def load_unprotected_images(data: str | Path | ImageData, config: RunConfig) -> ImageData:
-    """Loads images for a method without noise. Raises DanceError if their folder has a privacy limit."""
-    images = data if isinstance(data, ImageData) else load(data, make_image_fit(config))
-    account.check([images.source], None)
-    return images

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import fields, replace
 from pathlib import Path
 
@@ -22,21 +22,21 @@ from dance.errors import DanceError
 from dance.gan.builtin.config import HUB, RunConfig
 from dance.gan.builtin.config.defaults import with_learning_rates, with_model_defaults
 from dance.gan.builtin.config.settings import OFFLINE_PLAN_FIELDS
-from dance.gan.builtin.models.gaussians import MIN_CLUSTER_IMAGES
+from dance.gan.builtin.data.node_data import check_sizes
 from dance.gan.common.settings import refusal
 from dance.gan.common.torch_defaults import plain_torch
 from dance.gan.one_shot.container import File, read, write
 from dance.gan.one_shot.experts.hub import Hub
-from dance.gan.one_shot.experts.summary import CLUSTERS, WEIGHT
-from dance.gan.one_shot.messages import NONE, Packets, encode_packet
+from dance.gan.one_shot.experts.summary import CLUSTERS, WEIGHT, read_summary
+from dance.gan.one_shot.messages import NONE, encode_packet
 from dance.gan.one_shot.offline.fields import (
     CONVERSION_SETTINGS,
-    ClassFields,
     SummaryFields,
+    check_labelled_alike,
+    index_by_name,
     read_common_format,
 )
-from dance.gan.one_shot.offline.node import read_summary
-from dance.gan.one_shot.offline.node_plan import NodePlan, check_offline_config, index_by_name
+from dance.gan.one_shot.offline.node_plan import CENTRES_CODEC, check_offline_config
 
 _RUN_ID_LENGTH = 16
 
@@ -77,77 +77,34 @@ def plan(
             "others, or train alone with `dance train --algorithm standalone`"
         )
     shape, value_range = read_common_format(files)
-    if config is None:
-        config = RunConfig()
-    config = _make_run_config(config, len(files))
+    config = _make_run_config(config or RunConfig(), len(files))
     classes = _merge_classes(files, config)
     config = replace(config, conditional=bool(classes), num_classes=len(classes))
     config = with_model_defaults(config, named)
     check_offline_config(config, shape)
-    # The run's id, the node's number and its share are filled in later.
-    template = NodePlan(
-        run="",
-        names=names,
-        number=1,
-        share=0.0,
-        shape=shape,
-        value_range=value_range,
-        config=config,
-        classes=classes,
-    )
-    return _write_plans(template, files, Path(out).expanduser())
-
-
-def _write_plans(template: NodePlan, files: Sequence[File], folder: Path) -> dict[str, Path]:
-    """Completes and writes the plan of each summary's node. Returns the paths by node name."""
-    config = template.config
     image_counts = [file.parse(SummaryFields).images for file in files]
-    _check_image_counts(config, template.names, image_counts)
-    summaries = {number: read_summary(file, template.shape) for number, file in enumerate(files, start=1)}
-    hub = Hub(config, template.shape, image_counts)
-    weights = _compute_weights(hub, summaries)
-    run_id = _derive_run_id(template, files)
-    paths = _choose_paths(template.names, folder)
-    for number, file in enumerate(files, start=1):
-        node_plan = replace(template, run=run_id, number=number, share=float(hub.shares[number - 1]))
-        metadata = node_plan.to_json()
-        for name in ("images", *CONVERSION_SETTINGS):
-            metadata[name] = getattr(file.parse(SummaryFields), name)
+    check_sizes(config, dict(zip(names, image_counts, strict=True)), "plan without it")
+
+    messages = {number: read_summary(file, shape, CENTRES_CODEC) for number, file in enumerate(files, 1)}
+    hub = Hub(config, shape, image_counts)
+    weights = dict.fromkeys(messages, torch.ones(CLUSTERS))
+    if config.experts.plan != "none":
+        with use_torch_threads(1):
+            weights = hub.plan(messages)
+
+    # The run's id is the hash of its summaries and of this template, so that equal inputs give equal plans.
+    template = {"run": "", "name": names[0], "number": 1, "names": names, "share": 0.0, "shape": shape}
+    settings = {name: config.to_json()[name] for name in OFFLINE_PLAN_FIELDS}
+    template |= {"range": value_range, "settings": settings} | ({"classes": classes} if classes else {})
+    inputs = "".join(file.digest for file in files) + json.dumps(template, sort_keys=True)
+    template["run"] = hashlib.sha256(inputs.encode()).hexdigest()[:_RUN_ID_LENGTH]
+    paths = _choose_paths(names, Path(out).expanduser())
+    for number, (name, file) in enumerate(files_by_name.items(), start=1):
+        metadata = template | {"name": name, "number": number, "share": float(hub.shares[number - 1])}
+        metadata |= {key: getattr(file.parse(SummaryFields), key) for key in ("images", *CONVERSION_SETTINGS)}
         weights_packet = encode_packet(weights[number], NONE, config.seed, 0, HUB, f"{WEIGHT}.{number}")
-        write(paths[node_plan.name], "plan", metadata, [weights_packet, *summaries[number].values()])
+        write(paths[name], "plan", metadata, [weights_packet, *messages[number].values()])
     return paths
-
-
-def _check_image_counts(config: RunConfig, names: Sequence[str], image_counts: Sequence[int]) -> None:
-    """Raises ValueError if a node has too few images for the model, or for one batch."""
-    min_count = min(image_counts)
-    if config.paints and min_count < MIN_CLUSTER_IMAGES:
-        raise ValueError(
-            f"--model painter: a node has {min_count} images, and needs {MIN_CLUSTER_IMAGES}; plan without it"
-        )
-    if min_count < config.batch_size:
-        name = escape_invisible(names[image_counts.index(min_count)])
-        raise ValueError(
-            f"--batch-size: {config.batch_size} images per batch, but {name} holds only {min_count}; use a "
-            "smaller one"
-        )
-
-
-def _compute_weights(hub: Hub, summaries: Mapping[int, Packets]) -> Mapping[int, torch.Tensor]:
-    """Returns the sampling weights of each node's clusters. Planning also updates `hub.shares`."""
-    if hub.config.experts.plan == "none":
-        return dict.fromkeys(summaries, torch.ones(CLUSTERS))
-    with use_torch_threads(1):
-        return hub.plan(summaries)
-
-
-def _derive_run_id(template: NodePlan, files: Sequence[File]) -> str:
-    """Hashes the summaries and the settings, so that equal inputs give equal plans."""
-    hasher = hashlib.sha256()
-    for file in files:
-        hasher.update(file.digest.encode())
-    hasher.update(json.dumps(template.to_json(), sort_keys=True).encode())
-    return hasher.hexdigest()[:_RUN_ID_LENGTH]
 
 
 def _choose_paths(names: Sequence[str], folder: Path) -> dict[str, Path]:
@@ -163,24 +120,13 @@ def _choose_paths(names: Sequence[str], folder: Path) -> dict[str, Path]:
 def _merge_classes(files: Sequence[File], config: RunConfig) -> tuple[str, ...]:
     """Returns the classes of all summaries. Raises DanceError unless all or none can train with labels."""
     all_classes: list[str] = []
-    labelled_paths = []
-    unlabelled_paths = []
     for file in files:
-        classes = file.parse(ClassFields).classes
-        all_classes.extend(adopt_spellings(classes, all_classes))
-        if classes:
-            labelled_paths.append(escape_invisible(file.path))
-        else:
-            unlabelled_paths.append(escape_invisible(file.path))
-    if labelled_paths and unlabelled_paths:
+        all_classes.extend(adopt_spellings(file.parse(SummaryFields).classes, all_classes))
+    check_labelled_alike(files)
+    if all_classes and not config.paints:
         raise DanceError(
-            f"{labelled_paths[0]} has labels, and {unlabelled_paths[0]} has none; make all summaries with "
-            "--conditional, or all without"
-        )
-    if labelled_paths and not config.paints:
-        raise DanceError(
-            f"{labelled_paths[0]} has labels, which --model {config.model} cannot learn at a node that "
-            "lacks some classes; add --model painter, or make the summaries without --conditional"
+            f"{escape_invisible(files[0].path)} has labels, which --model {config.model} cannot learn at a "
+            "node that lacks some classes; add --model painter, or make the summaries without --conditional"
         )
     return tuple(dict.fromkeys(all_classes))  # Drop duplicates, and keep the order.
 

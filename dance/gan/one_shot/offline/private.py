@@ -14,6 +14,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from itertools import compress
 from pathlib import Path
 from typing import Annotated
 
@@ -24,26 +25,29 @@ from torch import Tensor
 import dance
 from dance.base.records import Count
 from dance.base.write_text import escape_invisible
-from dance.data import ImageData, load
+from dance.data import ImageData
 from dance.data.common.images import format_shape
 from dance.errors import DanceError
 from dance.gan.builtin.config import RunConfig
-from dance.gan.builtin.config.validation import validate
 from dance.gan.builtin.data.node_data import (
     FOLDERS,
     NodeData,
-    check_labels,
     hide_private_metadata,
-    make_image_fit,
 )
 from dance.gan.builtin.models.normals import Fitted
 from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.builtin.output.migration import RELATIVE
 from dance.gan.builtin.process import say
 from dance.gan.common.torch_defaults import plain_torch
-from dance.gan.one_shot.container import File, prepare_output, write
-from dance.gan.one_shot.messages import FP16, NONE, decode_packet
-from dance.gan.one_shot.offline.fields import MAX_IMAGE_SIDE, NodeFields, check_name, describe_images
+from dance.gan.one_shot.container import File, write
+from dance.gan.one_shot.messages import FP16, NONE
+from dance.gan.one_shot.offline.fields import (
+    MAX_IMAGE_SIDE,
+    NodeFields,
+    begin_file,
+    describe_images,
+    load_images,
+)
 from dance.gan.one_shot.private import account
 from dance.gan.one_shot.private.budget import LEAST_EPSILON
 from dance.gan.one_shot.private.fit import covariance_root
@@ -103,10 +107,8 @@ def private(data: str | Path | ImageData, name: str, out: str | Path, config: Ru
 
         private("photos", "clinic-a", "clinic-a.private", RunConfig(epsilon=5))
     """
-    check_name(name)
     config = apply_implied_settings(replace(config, algorithm="moments", partition=FOLDERS, d_nodes=1))
-    validate(config, world_size=False)
-    out = prepare_output(out)
+    out = begin_file(name, out, config)
     images = _load_labelled_images(data, config)
     params = params_of(replace(config, num_classes=images.num_classes), images.shape)
     say(describe_unprotected(images.shape, images.num_classes))
@@ -137,13 +139,7 @@ def private(data: str | Path | ImageData, name: str, out: str | Path, config: Ru
 
 def _load_labelled_images(data: str | Path | ImageData, config: RunConfig) -> ImageData:
     """Loads the images, and checks before any budget is spent that a file can hold their generator."""
-    images = data if isinstance(data, ImageData) else load(data, make_image_fit(config))
-    check_labels(images)
-    images = hide_private_metadata(config, images)
-    if images.labels is None:
-        raise DanceError(
-            f"{escape_invisible(images.name)} has no labels; put each class into a folder of its own"
-        )
+    images = hide_private_metadata(config, load_images(data, config))
     if config.num_classes not in (0, images.num_classes):
         raise ValueError(f"--num-classes: the labels are not among 0 to {config.num_classes - 1}; drop it")
     if images.num_classes > _MAX_CLASSES or max(images.shape) > MAX_IMAGE_SIDE:
@@ -182,51 +178,38 @@ def _select_classes(mixture: Fitted, class_indices: Tensor) -> Fitted:
     )
 
 
-def load_private(file: File) -> tuple[FinishedGenerator, tuple[str, ...]]:
-    """Returns the generator of one file, limited to the classes that its node has, and their names."""
-    fields = file.parse(_Fields)
-    mixture, counts = _read_mixture(file)
-    class_indices = (counts > 0).nonzero().flatten()
-    if len(class_indices) == 0:
-        raise file.make_error("it counts no images")
-    config = replace(_make_config([file]), d_nodes=1, num_classes=len(class_indices))
-    mixture = _merge_mixtures(
-        [_select_classes(mixture, class_indices)], [counts[class_indices]], fields.shape
-    )
-    class_names = tuple(fields.classes[index] for index in class_indices.tolist())
-    return FinishedGenerator(config, fields.shape, mixture._asdict()), class_names
+def merge_private(
+    files: Sequence[File], *, needs_all_classes: bool = True
+) -> tuple[FinishedGenerator, tuple[str, ...]]:
+    """Returns the merged generator of files of one shape, and the names of the classes that any node has.
 
-
-def merge_private(files: Sequence[File]) -> tuple[FinishedGenerator, tuple[str, ...]]:
-    """Returns the merged generator of files of one shape, and the names of its classes."""
-    shape = files[0].parse(_Fields).shape
-    classes = files[0].parse(_Fields).classes
-    for file in files:
-        if file.parse(_Fields).classes != classes:
+    Its settings have the weakest guarantee of the files, since nodes hold different images.
+    """
+    all_fields = [file.parse(_Fields) for file in files]
+    shape = all_fields[0].shape
+    classes = all_fields[0].classes
+    for file, fields in zip(files, all_fields, strict=True):
+        if fields.classes != classes:
             raise DanceError(
                 f"{escape_invisible(file.path)} has other classes than {escape_invisible(files[0].path)}; "
                 f"leave one out, or make it again with folders of the same names, empty ones where a class "
                 f"is missing"
             )
     mixtures, counts_by_node = zip(*map(_read_mixture, files), strict=True)
-    for name, total_count in zip(classes, torch.stack(counts_by_node).sum(0), strict=True):
-        if total_count <= 0:
-            raise DanceError(
-                f"no node has enough images of class {escape_invisible(name)}; add the file of one that has"
-            )
-    config = replace(_make_config(files), num_classes=len(classes))
-    return FinishedGenerator(
-        config, shape, _merge_mixtures(mixtures, counts_by_node, shape)._asdict()
-    ), classes
-
-
-def _make_config(files: Sequence[File]) -> RunConfig:
-    """Returns the config of a run with the weakest guarantee of the files: nodes hold different images."""
-    epsilon = max(file.parse(_Fields).epsilon for file in files)
-    delta = max(file.parse(_Fields).delta for file in files)
-    return apply_implied_settings(
-        RunConfig(epsilon=epsilon, delta=delta, partition=FOLDERS, d_nodes=len(files), simulate=True)
+    counts = torch.stack(counts_by_node)
+    is_held = counts.sum(0) > 0
+    if not (is_held.all() if needs_all_classes else is_held.any()):
+        name = escape_invisible(classes[is_held.tolist().index(False)])
+        raise DanceError(f"no node has enough images of class {name}; add the file of one that has")
+    classes = tuple(compress(classes, is_held))
+    merged = _merge_mixtures(
+        [_select_classes(each, is_held) for each in mixtures], list(counts[:, is_held]), shape
     )
+    config = RunConfig(partition=FOLDERS, d_nodes=len(files), simulate=True, num_classes=len(classes))
+    epsilon = max(fields.epsilon for fields in all_fields)
+    delta = max(fields.delta for fields in all_fields)
+    config = apply_implied_settings(replace(config, epsilon=epsilon, delta=delta))
+    return FinishedGenerator(config, shape, merged._asdict()), classes
 
 
 def _read_mixture(file: File) -> tuple[Fitted, Tensor]:
@@ -238,20 +221,18 @@ def _read_mixture(file: File) -> tuple[Fitted, Tensor]:
 
     def read_class_rows(packet_index: int, row_shape: Sequence[int], fill_value: float = 0.0) -> Tensor:
         """Decodes a packet into the rows of the node's classes, and fills the other rows."""
-        packet = file.read_packet(packet_index, FP16, (len(class_indices), *row_shape))
         rows = torch.full((num_classes, *row_shape), fill_value, dtype=torch.float64)
-        rows[class_indices] = decode_packet(packet).double()
+        rows[class_indices] = file.read_tensor(packet_index, FP16, (len(class_indices), *row_shape)).double()
         return rows
 
-    counts_packet = file.read_packet(_COUNTS, NONE, (len(class_indices),))
     counts = torch.zeros(num_classes, dtype=torch.float64)
-    counts[class_indices] = decode_packet(counts_packet).double().clamp(min=0)
+    counts[class_indices] = file.read_tensor(_COUNTS, NONE, (len(class_indices),)).double().clamp(min=0)
     mixture = Fitted(
         # A class that the node lacks is never sampled from it; any positive shares will do.
         shares=read_class_rows(_SHARES, (fields.parts,), fill_value=1.0),
         centres=read_class_rows(_CENTRES, (fields.parts, fields.directions)),
         factors=read_class_rows(_FACTORS, (fields.parts, fields.directions, fields.directions)),
-        directions=decode_packet(file.read_packet(_DIRECTIONS, FP16, (numel, fields.directions))).double(),
+        directions=file.read_tensor(_DIRECTIONS, FP16, (numel, fields.directions)).double(),
         rests=read_class_rows(_RESTS, (numel,)),
     )
     return mixture, counts

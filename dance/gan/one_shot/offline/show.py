@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 from torch import Tensor
 
@@ -19,19 +19,23 @@ from dance.gan.common.torch_defaults import plain_torch
 from dance.gan.common.trained import TrainedGenerator
 from dance.gan.one_shot.container import File, prepare_output, read
 from dance.gan.one_shot.experts.hub import Hub
-from dance.gan.one_shot.experts.summary import MIN_CLUSTER_SIZE, Summary, thumbnail_shape
-from dance.gan.one_shot.offline.fields import ClassFields, NodeFields, SummaryFields
+from dance.gan.one_shot.experts.summary import (
+    MIN_CLUSTER_SIZE,
+    Summary,
+    read_summary,
+    read_weights,
+    thumbnail_shape,
+)
+from dance.gan.one_shot.offline.fields import ExpertFields, NodeFields, SummaryFields
 from dance.gan.one_shot.offline.gaussians import merge_gaussians
-from dance.gan.one_shot.offline.node import read_summary, read_weights
-from dance.gan.one_shot.offline.node_plan import NodePlan, read_generator, read_plan
-from dance.gan.one_shot.offline.private import load_private
+from dance.gan.one_shot.offline.node_plan import CENTRES_CODEC, NodePlan, read_plan
+from dance.gan.one_shot.offline.private import merge_private
 
 _NUM_NETWORK_SAMPLES = 64
 _SAMPLES_PER_COLUMN = 8
 
 
-@dataclass(frozen=True)
-class _Description:
+class _Description(NamedTuple):
     """The lines to print and the images to draw. If there are `column_classes`, the images cycle them."""
 
     lines: list[str]
@@ -58,40 +62,22 @@ def show(path: str | Path, picture: str | Path | None = None) -> str:
         print(show("clinic-a.summary"))
     """
     file = read(path)
-    if not picture:
-        picture = f"{path}.png"
-    picture = prepare_output(picture)
-    description = _describe(file)
-    lines = list(description.lines)
-    if file.kind in ("summary", "plan", "generator"):
-        classes = file.parse(ClassFields).classes
-        if classes:
-            lines.append(f"  classes   {escape_invisible(', '.join(classes))}")
+    picture = prepare_output(picture or f"{path}.png")
+    lines, images, column_classes = _DESCRIBERS[file.kind](file)
+    if file.kind in ("summary", "plan", "generator") and (classes := file.parse(ExpertFields).classes):
+        lines.append(f"  classes   {escape_invisible(', '.join(classes))}")
     lines.append(f"  size      {len(file.raw):,} bytes")
-    if description.images is not None:
-        column_classes = description.column_classes
+    if images is not None:
         columns = columns_for(len(column_classes)) if column_classes else None
-        write_atomic(picture, samples_png(description.images, columns, column_names(column_classes)))
+        write_atomic(picture, samples_png(images, columns, column_names(column_classes)))
         lines.append(f"  picture   {escape_invisible(picture)}")
     return "\n".join(lines)
-
-
-def _describe(file: File) -> _Description:
-    if file.kind == "private":
-        return _describe_private(file)
-    if file.kind == "gaussians":
-        return _describe_gaussians(file)
-    if file.kind == "summary":
-        return _describe_summary(file)
-    if file.kind == "plan":
-        return _describe_plan(file)
-    return _describe_generator(file)
 
 
 def _describe_private(file: File) -> _Description:
     """Gives the classes and the privacy guarantee, and draws samples."""
     fields = file.parse(NodeFields)
-    generator, classes = load_private(file)
+    generator, classes = merge_private([file], needs_all_classes=False)
     lines = [
         f"private generator of {fields.name}: {format_shape(fields.shape)}",
         f"  classes   {escape_invisible(', '.join(classes))}",
@@ -117,7 +103,7 @@ def _describe_gaussians(file: File) -> _Description:
 def _describe_summary(file: File) -> _Description:
     """Gives the sizes of the clusters that have images, and draws their centres."""
     fields = file.parse(SummaryFields)
-    centres, counts = Summary.decode(read_summary(file, fields.shape))
+    centres, counts = Summary.decode(read_summary(file, fields.shape, CENTRES_CODEC))
     lines = [
         f"summary of {fields.name}: {format_count(fields.images, 'image')}, {format_shape(fields.shape)}"
     ]
@@ -134,7 +120,7 @@ def _describe_plan(file: File) -> _Description:
     """Gives the weights of the clusters that the node will learn, largest first, and draws their centres."""
     plan = read_plan(file)
     lines = _format_plan(file.kind, plan)
-    centres, counts = Summary.decode(read_summary(file, plan.shape))
+    centres, counts = Summary.decode(read_summary(file, plan.shape, CENTRES_CODEC))
     weights = read_weights(file)
     is_sampled = (counts > 0) & (weights > 0)
     if not is_sampled.any():
@@ -154,7 +140,7 @@ def _describe_generator(file: File) -> _Description:
     """Rebuilds the node's network, and draws samples of the classes that the node has."""
     plan = read_plan(file)
     hub = Hub(plan.config, plan.shape)
-    hub.receive({plan.number: read_generator(file, plan, hub)})
+    hub.receive({plan.number: hub.read_generator(file, plan.codec)})
     generator = TrainedGenerator(hub.generator.module(), plan.shape, class_names=plan.classes)
     images = generator.sample(_NUM_NETWORK_SAMPLES)
     lines = _format_plan(file.kind, plan)
@@ -176,7 +162,16 @@ def _format_settings(plan: NodePlan) -> str:
     """Lists the settings that differ from the defaults, and always rounds and seed."""
     defaults = flatten_settings(RunConfig().to_json())
     phrases = []
-    for name, value in flatten_settings(plan.to_json()["settings"]).items():
+    for name, value in flatten_settings(plan.settings).items():
         if name in ("rounds", "seed") or value != defaults.get(name):
             phrases.append(f"{name} {value}")
     return escape_invisible(", ".join(phrases))
+
+
+_DESCRIBERS = {
+    "private": _describe_private,
+    "gaussians": _describe_gaussians,
+    "summary": _describe_summary,
+    "plan": _describe_plan,
+    "generator": _describe_generator,
+}

@@ -10,30 +10,30 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from importlib import import_module
+from itertools import count
 from typing import Any
 
 import torch
 from torch import Tensor
 
 import dance
-from dance.codecs import Codec
 from dance.codecs.packet import derive_seed
-from dance.errors import DanceError, PeerError
+from dance.errors import PeerError
 from dance.gan.builtin.config import HUB
 from dance.gan.builtin.config.simulation import WHOLE
 from dance.gan.builtin.data.node_data import NodeData, is_one_node, is_private
-from dance.gan.builtin.meeting import SharedError
 from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.builtin.process import say
 from dance.gan.builtin.session import Session
-from dance.gan.one_shot.messages import FP16, NONE, decode_packet
+from dance.gan.common.meeting import SharedError
+from dance.gan.one_shot.container import File
+from dance.gan.one_shot.messages import FP16, NONE, Packets
 from dance.gan.one_shot.post import open_post
 from dance.gan.one_shot.private import account
 from dance.gan.one_shot.private.hub import Hub
 from dance.gan.one_shot.private.masks import KEY_NBYTES, Masks, fingerprint, sum_masked
 from dance.gan.one_shot.private.node import Node
-from dance.gan.one_shot.private.noise import Draw, from_system, pack, unpack
-from dance.gan.one_shot.private.stages import Sizes
+from dance.gan.one_shot.private.noise import from_system, pack, unpack
 from dance.gan.one_shot.private.terms import describe_guarantee, params_of
 
 KEY = "key"
@@ -64,10 +64,7 @@ def train(session: Session) -> None:
 
 
 class Moments:
-    """The hub and the nodes of this process. The hub is node 0, which has no images.
-
-    draw: the nodes' source of noise; only tests replace the operating system's.
-    """
+    """Carries the messages of the `Hub` and the `Node`s of this process. The hub has no images."""
 
     def __init__(self, session: Session) -> None:
         self.config = session.config
@@ -75,10 +72,9 @@ class Moments:
         self.parts = dict(enumerate(session.data.parts, start=1))
         self.shape = tuple(self.parts[1].shape[1:])
         self.params = params_of(self.config, self.shape)
-        self.draw: Draw = from_system
         self._session = session
-        self._num_topics = 0
         self._fitted: Mapping[str, Tensor] = {}  # at the hub
+        self._masks: dict[int, Masks] = {}
         self._key_metrics: dict[str, str] = {}
 
     def run(self) -> None:
@@ -95,147 +91,111 @@ class Moments:
         self._session.usage.start()
         nodes = {}
         for node in post.local_nodes:
-            with post.charge_time(node, share=WHOLE):
-                nodes[node] = Node(self.parts[node], params, self.draw)
-        masks = self._agree_on_masks() if params.secure else {}
+            with post.network.computing(node, WHOLE):
+                nodes[node] = Node(self.parts[node], params, from_system)
+        if params.secure:
+            self._agree_on_masks()
         names = self.parts[1].class_names or [str(label) for label in range(params.classes)]
         seed = derive_seed(self.config.seed, 0, HUB, SUM, "fit")
         hub = Hub(params, names, seed) if self._session.node == HUB else None
         self._spend([self.parts[node] for node in nodes])
         try:
-            self._run_stages(hub, nodes, masks)
+            self._run_stages(hub, nodes)
         except PeerError as error:
             raise PeerError(f"{error}; {_NEEDS_ALL}") from error.__cause__
         if hub is not None and hub.fitted is not None:
             self._fitted = hub.fitted._asdict()
-
-    def _run_stages(self, hub: Hub | None, nodes: Mapping[int, Node], masks: Mapping[int, Masks]) -> None:
-        """Exchanges sums and answers, for the hub and the nodes in this process."""
-        self._run_stage(hub, nodes, masks, stage="first", stage_index=0, sizes=None)
-        sizes = hub.sizes if hub is not None else next(iter(nodes.values())).sizes
-        assert sizes is not None
-        later_stages = self.params.noises(sizes.parts)[1:]
-        for stage_index, stage in enumerate(later_stages, start=1):
-            self._run_stage(hub, nodes, masks, stage.name, stage_index, sizes)
-
-    def _run_stage(
-        self,
-        hub: Hub | None,
-        nodes: Mapping[int, Node],
-        masks: Mapping[int, Masks],
-        stage: str,
-        stage_index: int,
-        sizes: Sizes | None,
-    ) -> None:
-        """Sends the nodes' sums to the hub and, unless the stage is the last, its answer back."""
-        shape = self.params.sums_shape(stage, sizes)
-        if self.params.secure:
-            sums = self._send_masked_sums(nodes, shape, masks, stage_index)
-        else:
-            sums = self._send_packed_sums(nodes, shape)
-        if is_one_node(self.config):
-            sums = sums[:1]  # nodes without images only keep in step; the hub leaves their noise out
-        answers = {}
-        if hub is not None:
-            with self.post.charge_time(HUB):
-                hub.hear(sums)
-                if hub.fitted is None:
-                    answers = dict.fromkeys(self.post.nodes, hub.answer())
-        if stage == "last":
-            return
-        numel = self.params.answer_numel(stage, sizes)
-        for node, answer in self._send_from_hub(ANSWER, answers, FP16, numel).items():
-            with self.post.charge_time(node):
-                nodes[node].hear(answer)
 
     def _spend(self, parts: Sequence[NodeData]) -> None:
         """Records the run in the ledgers of this process's nodes, once all nodes are ready and allowed."""
         import_module("safetensors.torch")  # without it the result could not be saved
         places = [part.source for part in parts if len(part) and is_private(self.config)]
         account.check(places, self.params)
-        self.post.wait_for_all()  # No node spends unless all have passed the check.
+        if self._session.meeting is not None:
+            self._session.meeting.gather(None)  # No node spends unless all have passed the check.
         self._session.stop.begin_training()
         account.spend(places, self.params)
 
-    def _agree_on_masks(self) -> dict[int, Masks]:
-        """Lets all nodes agree on masks; their public keys travel through the hub."""
-        nodes = self.post.nodes
-        masks = {node: Masks() for node in self.post.local_nodes}
-        # Keys travel as one float per byte.
-        local_keys = {node: torch.tensor(list(mask.public_key)).float() for node, mask in masks.items()}
-        keys_at_hub = self._send_to_hub(KEY, local_keys, dict.fromkeys(nodes, (KEY_NBYTES,)))
-        key_lists = {}  # by local node: the keys of all nodes, as it sees them
-        outbox = {}
-        if self._session.node == HUB:
-            key_lists[HUB] = torch.cat(list(keys_at_hub.values()))
-            outbox = dict.fromkeys(nodes, key_lists[HUB])
-        key_lists |= self._send_from_hub(KEY, outbox, NONE, KEY_NBYTES * len(nodes))
-        for node, key_list in key_lists.items():
-            rows = key_list.clamp(0, 255).to(torch.uint8).view(-1, KEY_NBYTES)
-            keys = [bytes(row.tolist()) for row in rows]
-            if node != HUB:
-                masks[node].agree(keys)
-            self._key_metrics = {"key_fingerprint": fingerprint(keys)}
-            say(f"node {node}: key fingerprint {fingerprint(keys)}; it must be the same at every site")
-        return masks
+    def _run_stages(self, hub: Hub | None, nodes: Mapping[int, Node]) -> None:
+        """Each stage has a topic, under which the nodes send their sums, and the hub its answer."""
+        computing = self.post.network.computing
+        for index in count():
+            sizes = (hub or next(iter(nodes.values()))).sizes
+            stage = self.params.noises(1 if sizes is None else sizes.parts)[index].name
+            topic = f"private/{index}"
+            for number, node in nodes.items():
+                with computing(number, 0.0):
+                    packets = self._encode_sum(number, node.next_sum(), index)
+                self.post.send(number, HUB, topic, packets)
+            if hub is not None:
+                sums = self._read_sums(self._collect(topic), self.params.sums_shape(stage, sizes))
+                with computing(HUB, 0.0):
+                    hub.hear(sums)
+            if stage == "last":
+                return
+            if hub is not None:
+                self._send_to_all(topic, {ANSWER: dance.encode(hub.answer(), FP16)})
+            answer_shape = (self.params.answer_numel(stage, sizes),)
+            for number, node in nodes.items():
+                answer = self.post.receive(number, topic).read_tensor(0, FP16, answer_shape)
+                with computing(number, 0.0):
+                    node.hear(answer)
 
-    def _send_masked_sums(
-        self, nodes: Mapping[int, Node], shape: tuple[int, int], masks: Mapping[int, Masks], stage_index: int
-    ) -> list[Tensor]:
-        """Sends the nodes' next sums. Returns only their total at the hub, and an empty list elsewhere."""
-        outbox = {}
-        for node in nodes:
-            with self.post.charge_time(node):
-                outbox[node] = masks[node].apply(nodes[node].next_sum(), stage_index)
-        inbox = self._send_to_hub(SUM, outbox, dict.fromkeys(self.post.nodes, shape))
-        if not inbox:
-            return []
-        return [sum_masked(list(inbox.values()))]
+    def _encode_sum(self, node: int, noisy_sum: Tensor, stage_index: int) -> Packets:
+        """A sum is masked, or else packed. Packed ones differ in length, so that comes first."""
+        if self.params.secure:
+            return {SUM: dance.encode(self._masks[node].apply(noisy_sum, stage_index), NONE)}
+        payload = pack(noisy_sum)
+        length = torch.tensor([float(len(payload))])
+        return {SIZE: dance.encode(length, NONE), SUM: dance.encode(payload, NONE)}
 
-    def _send_packed_sums(self, nodes: Mapping[int, Node], shape: tuple[int, int]) -> list[Tensor]:
-        """Sends the nodes' next sums. Returns all of them at the hub, and an empty list elsewhere."""
-        payloads = {}
-        for node in nodes:
-            with self.post.charge_time(node):
-                payloads[node] = pack(nodes[node].next_sum())
-        # Packed sums differ in length, which the hub must know before it can receive them.
-        local_lengths = {node: torch.tensor([float(len(payload))]) for node, payload in payloads.items()}
-        lengths = self._send_to_hub(SIZE, local_lengths, dict.fromkeys(self.post.nodes, (1,)))
+    def _read_sums(self, files: Sequence[File], shape: tuple[int, int]) -> list[Tensor]:
+        """Returns the sum of each node, or under masks only their total."""
+        if self.params.secure:
+            return [sum_masked([file.read_tensor(0, NONE, shape) for file in files])]
+        if is_one_node(self.config):
+            files = files[:1]  # nodes without images only keep in step; the hub leaves their noise out
         numel = math.prod(shape)
-        for node, length in lengths.items():
-            if not 1 <= length.item() <= numel + _PACKING_OVERHEAD:
-                raise DanceError(
-                    f"moments: node {node} announces {length.item():g} numbers; use the same version of "
-                    "dance everywhere"
-                )
-        inbox = self._send_to_hub(SUM, payloads, {node: (int(length),) for node, length in lengths.items()})
-        return [unpack(payload, numel).view(shape) for payload in inbox.values()]
+        sums = []
+        for file in files:
+            length = file.read_tensor(0, NONE, (1,)).item()
+            if not 1 <= length <= numel + _PACKING_OVERHEAD:
+                raise file.make_error(f"it announces {length:g} numbers")
+            sums.append(unpack(file.read_tensor(1, NONE, (int(length),)), numel).view(shape))
+        return sums
 
-    def _begin_topic(self) -> str:
-        self._num_topics += 1
-        return f"private/{self._num_topics}"
+    def _agree_on_masks(self) -> None:
+        """The nodes' public keys travel through the hub, as one float per byte."""
+        topic = "private/keys"
+        self._masks = {node: Masks() for node in self.post.local_nodes}
+        for node, masks in self._masks.items():
+            key = torch.tensor(list(masks.public_key)).float()
+            self.post.send(node, HUB, topic, {KEY: dance.encode(key, NONE)})
+        if self._session.node == HUB:
+            all_keys = torch.cat([file.read_tensor(0, NONE, (KEY_NBYTES,)) for file in self._collect(topic)])
+            self._send_to_all(topic, {KEY: dance.encode(all_keys, NONE)})
+            self._announce_keys(HUB, all_keys)
+        shape = (KEY_NBYTES * len(self.post.nodes),)
+        for node, masks in self._masks.items():
+            all_keys = self.post.receive(node, topic).read_tensor(0, NONE, shape)
+            masks.agree(self._announce_keys(node, all_keys))
 
-    def _send_to_hub(
-        self, kind: str, tensors: Mapping[int, Tensor], shapes: Mapping[int, Sequence[int]]
-    ) -> dict[int, Tensor]:
-        topic = self._begin_topic()
-        for node, tensor in tensors.items():
-            self.post.send(node, HUB, topic, {kind: dance.encode(tensor, NONE)})
-        if self._session.node != HUB:
-            return {}
+    def _announce_keys(self, node: int, all_keys: Tensor) -> list[bytes]:
+        """Prints the fingerprint of the keys that a node sees, and returns them."""
+        keys = [bytes(row.tolist()) for row in all_keys.clamp(0, 255).to(torch.uint8).view(-1, KEY_NBYTES)]
+        self._key_metrics = {"key_fingerprint": fingerprint(keys)}
+        say(f"node {node}: key fingerprint {fingerprint(keys)}; it must be the same at every site")
+        return keys
+
+    def _collect(self, topic: str) -> list[File]:
         files = self.post.collect(topic)
         if lost_nodes := ", ".join(str(node) for node in self.post.nodes if node not in files):
             raise PeerError(f"node {lost_nodes} is lost")
-        return {node: decode_packet(file.read_packet(0, NONE, shapes[node])) for node, file in files.items()}
+        return list(files.values())
 
-    def _send_from_hub(
-        self, kind: str, tensors: Mapping[int, Tensor], codec: Codec, numel: int
-    ) -> dict[int, Tensor]:
-        topic = self._begin_topic()
-        for node, tensor in tensors.items():
-            self.post.send(HUB, node, topic, {kind: dance.encode(tensor, codec)})
-        files = {node: self.post.receive(node, topic) for node in self.post.local_nodes}
-        return {node: decode_packet(file.read_packet(0, codec, (numel,))) for node, file in files.items()}
+    def _send_to_all(self, topic: str, packets: Packets) -> None:
+        for node in self.post.nodes:
+            self.post.send(HUB, node, topic, packets)
 
     @property
     def generator(self) -> FinishedGenerator:

@@ -35,6 +35,9 @@ class Notices:
         """Has a restarted store get a notice of another node, which may be lost by then."""
         self._kept[key] = value
 
+    def forget(self, key: str) -> None:
+        self._kept.pop(key, None)
+
     def read(self, key: str) -> bytes | None:
         return self._call(lambda store: store.get(key) if store.check([key]) else None)
 
