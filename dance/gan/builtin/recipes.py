@@ -37,11 +37,11 @@ class Recipe:
 def _ac_gan(config: RunConfig, _epoch: int) -> Recipe:
     """A lag follows the links as the codec auto does; without both, the seed determines the result.
 
-    Weighted feedback needs all verdicts on one batch, and a hub that leaves sites behind cannot average them.
+    Weighted feedback needs all verdicts on one batch, and so has no lag.
     """
-    adapts = "auto" in (config.codec, *config.codecs.values()) or config.extra_steps > 0
+    adapts = "auto" in (config.codec, *config.codecs.values())
     takes_lag = adapts and config.acgan.feedback_weights == "mean"
-    topology = config.graph() or (None if config.acgan.sectors or config.extra_steps else "hub")
+    topology = config.graph() or (None if config.acgan.sectors else "hub")
     period = config.acgan.period or (_PAINTER_PERIOD if config.paints else None)
     return Recipe(
         method="ac-gan",
@@ -154,9 +154,9 @@ def weigh_sites(config: RunConfig, parts: Sequence[NodeData]) -> list[float]:
     if config.flgan.weights == "images":
         return [float(len(part)) for part in parts]
     labels = [part.labels.long() for part in parts if part.labels is not None]
-    num_classes = 1 + max(int(own.max()) for own in labels)
-    counts = torch.stack([torch.bincount(own, minlength=num_classes) for own in labels]).double()
-    own_shares = counts / counts.sum(1, keepdim=True)
+    num_classes = 1 + max(int(site_labels.max()) for site_labels in labels)
+    counts = torch.stack([site_labels.bincount(minlength=num_classes) for site_labels in labels]).double()
+    site_shares = counts / counts.sum(1, keepdim=True)
     all_shares = counts.sum(0) / counts.sum()
-    divergences = (torch.xlogy(own_shares, own_shares) - torch.xlogy(own_shares, all_shares)).sum(1)
+    divergences = (torch.xlogy(site_shares, site_shares) - torch.xlogy(site_shares, all_shares)).sum(1)
     return torch.softmax(counts.sum(1) / counts.sum() * divergences, 0).tolist()

@@ -149,7 +149,6 @@ class _Rank:
             codec=choose_codec(config, recipe),
             links=config.links,
             weight=self._find_weight(),
-            extra_steps=config.extra_steps,
             batch_norm="local",
             without="closing_round",
             members=self.session.members,

@@ -1,5 +1,6 @@
 """`dance fit` under invitations on loopback, with a party that fails or misbehaves."""
 
+import json
 import os
 import subprocess
 import sys
@@ -25,6 +26,40 @@ def die(*_, updates=itertools.count(1)):
         os.kill(os.getpid(), signal.SIGKILL)
 
 register_optimizer_step_pre_hook(die)
+"""
+DIES_IN_MEETING = """
+import signal, time
+from dance.gan.fitting import meeting
+
+def die(*_):
+    while not os.path.exists("{mark}"):
+        time.sleep(0.01)
+    os.kill(os.getppid(), signal.SIGKILL)
+    os.kill(os.getpid(), signal.SIGKILL)
+
+meeting.{function} = die
+"""
+CONVERTS_LONG = """
+import time
+from dance.gan.fitting.site import Site
+
+def convert(self, work, info, *arguments, usual=Site.__init__):
+    with open("converts", "w") as file:
+        print(info.number, file=file)
+    while not os.path.exists("hub-is-back"):
+        time.sleep(0.01)
+    usual(self, work, info, *arguments)
+
+Site.__init__ = convert
+"""
+RETURNS = """
+from dance.gan.fitting import meeting
+
+def read_site(*arguments, usual=meeting._read_site):
+    open("hub-is-back", "w").close()
+    return usual(*arguments)
+
+meeting._read_site = read_site
 """
 ORDERS = """
 from dance.gan.fitting.site import Site
@@ -81,6 +116,17 @@ def test_a_hub_that_dies_in_its_first_steps_returns_to_waiting_sites(start, upda
     assert start("hub", HUB_FLAGS).wait(HANGS_S) == 0, read_logs()
     assert site.wait(HANGS_S) == 0, read_logs()
     assert load_generator("runs/fit").round == 14
+
+
+@pytest.mark.parametrize(("function", "mark"), [("_join_classes", "."), ("_await_conversions", "converts")])
+def test_a_hub_that_dies_before_the_first_step_returns_to_the_run_of_its_sites(start, function, mark):
+    """It dies before it has described the run, or while the site converts its images for that run."""
+    invite("a")
+    site = start("a", "discs --out at-a", CONVERTS_LONG)
+    assert start("hub", HUB_FLAGS, DIES_IN_MEETING.format(function=function, mark=mark)).wait(HANGS_S) == -9
+    assert start("hub", HUB_FLAGS, RETURNS).wait(HANGS_S) == 0, read_logs()
+    assert site.wait(HANGS_S) == 0, read_logs()
+    assert json.loads(Path("runs/fit/fit.json").read_text())["number"] == int(Path("converts").read_text())
 
 
 def test_a_site_that_orders_the_style_of_another_is_named_and_the_run_goes_on(start):

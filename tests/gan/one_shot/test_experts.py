@@ -267,6 +267,17 @@ def test_a_generator_far_from_the_others_does_not_join_the_mixture(
     assert len(load_generator(tmp_path).module.experts) == 2
 
 
+def test_the_hub_refuses_an_invalid_summary_as_it_does_offline(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    encode = Summary.encode
+    monkeypatch.setattr(
+        Summary, "encode", lambda self, codec: encode(self._replace(counts=-self.counts), codec)
+    )
+    with pytest.raises(DanceError, match=r"summary of node 1 is not a valid.*count of images is negative"):
+        trained(CONFIG, [coloured(150, seed=seed) for seed in range(3)], tmp_path)
+
+
 class Line(torch.nn.Module):
     """Images that are linear in their noise; `beside` uses it without the layer's weights."""
 

@@ -176,7 +176,7 @@ def test_files_of_nodes_with_other_classes_are_joined(
     assert generator.class_names == tuple(SHADES)
     assert torch.equal(classes_of(generator.sample(30)), torch.arange(30) % 3)
     by_hand.gaussians("node-3", "3", "3.gaussians")
-    with pytest.raises(DanceError, match="has labels; make all files with --conditional"):
+    with pytest.raises(DanceError, match=r"has labels, and 3.gaussians has none; make all files with --cond"):
         by_hand.join(["3.gaussians"], "joined")
     file = read("1.gaussians")
     for change in ({"classes": ["dark"]}, {"clusters": 10**9}, {"rank": 3}):

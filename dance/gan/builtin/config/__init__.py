@@ -261,8 +261,6 @@ class RunConfig:
     sectors: bool = False
     """Give each D-Node images from its own sector of the noise. Use it if the D-Nodes have different kinds of
     images. A sector shows what one node's images look like, to anyone who has the generator."""
-    extra_steps: Count = 0
-    """Most steps that the run takes without a slow D-Node. Results then depend on timing."""
     acgan: AcganConfig = field(default_factory=AcganConfig)
     """Settings of ac-gan."""
     mdgan: MdganConfig = field(default_factory=MdganConfig)

@@ -33,13 +33,13 @@ def with_model_defaults(config: RunConfig, named: Collection[str] = ()) -> RunCo
     """Returns the config with its model's defaults; `named` settings are explicit even at their defaults."""
     if not config.paints:
         return config
-    given = list_given(config, named)
+    explicit = list_given(config, named)
     defaults = dict(PAINTER_DEFAULTS)
     if config.algorithm == "experts":
         defaults["experts.batches"] = 1
-    if config.algorithm == "ac-gan" and "codec" not in given:
+    if config.algorithm == "ac-gan" and "codec" not in explicit:
         defaults["codecs.feedback"] = "int8"  # coarse feedback makes it draw frames
-    return apply_settings(config, {name: value for name, value in defaults.items() if name not in given})
+    return apply_settings(config, {name: value for name, value in defaults.items() if name not in explicit})
 
 
 def with_learning_rates(config: RunConfig) -> RunConfig:

@@ -12,6 +12,7 @@ from dance.gan.builtin.config.settings import CODECS
 # Settings that no longer exist, with their defaults.
 RETIRED_SETTINGS: Mapping[str, object] = {
     "evaluate_megabytes": [],
+    "extra_steps": 0,
     "lose": [],
     "table": None,
     "tensorboard": False,

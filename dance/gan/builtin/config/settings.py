@@ -48,10 +48,10 @@ OFFLINE_PLAN_FIELDS = (
 # tries them in this order.
 OWN_SETTINGS: Mapping[Algorithm, tuple[str, ...]] = {
     "experts": ("experts",),
-    "ac-gan": ("acgan", "layout", "topology", "g_nodes", "extra_steps", "sectors", "stack"),
-    "md-gan": ("mdgan", "extra_steps", "sectors", "stack"),
-    "fl-gan": ("flgan", "extra_steps", "sectors"),
-    "gossip-gan": ("gossipgan", "extra_steps", "topology"),
+    "ac-gan": ("acgan", "layout", "topology", "g_nodes", "sectors", "stack"),
+    "md-gan": ("mdgan", "sectors", "stack"),
+    "fl-gan": ("flgan", "sectors"),
+    "gossip-gan": ("gossipgan", "topology"),
     "moments": ("epsilon", "delta", "secure_sums", "public_test"),
     "standalone": (),
     "gaussians": (),

@@ -9,7 +9,7 @@ from contextlib import suppress
 import dance
 from dance.base import slurm
 from dance.base.records import RecordError, convert
-from dance.gan.builtin.config import ALGORITHMS, MODELS, RunConfig, under_torchrun
+from dance.gan.builtin.config import MODELS, RunConfig, under_torchrun
 from dance.gan.builtin.config.named_settings import describe_problem, list_settings, setting_types
 from dance.gan.builtin.config.objects import FROM_PYTHON
 from dance.gan.builtin.config.settings import CODECS, PAINTER, REFUSED, USE_ATTACH, Loss, check_choice
@@ -78,7 +78,6 @@ def validate(config: RunConfig) -> None:
 
 def _check_types(config: RunConfig) -> None:
     """Refuses a setting that does not have the type or the range of its annotation."""
-    check_choice("algorithm", config.algorithm, ALGORITHMS)
     if config.loss == FROM_PYTHON:
         raise refusal("loss", "the run's loss was given from Python; pass it again, as RunConfig(loss=...)")
     values = list_settings(config)
@@ -227,7 +226,6 @@ def _list_acgan_rules(config: RunConfig) -> Iterator[_Rule]:
 def _list_simulation_rules(config: RunConfig) -> Iterator[_Rule]:
     if config.simulate:
         yield "outlier", config.outlier, f"{config.outlier} is for runs without --simulate; drop one"
-        yield "extra_steps", config.extra_steps, "simulated nodes wait for each other; drop it, or --simulate"
         return
     names = []
     if config.num_nodes > 1:  # a single node is in one process anyway

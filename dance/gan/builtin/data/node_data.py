@@ -31,7 +31,7 @@ from dance.gan.builtin.data import folders
 from dance.gan.builtin.data.folders import TEST, Datasets, FolderInfo, Gather
 from dance.gan.builtin.data.label_history import NEW_RUN, LabelHistory
 from dance.gan.builtin.data.reading import FOLDERS as FOLDERS
-from dance.gan.builtin.data.reading import find_rank, list_own_numbers, read_folders
+from dance.gan.builtin.data.reading import find_rank, list_local_numbers, read_folders
 from dance.gan.builtin.data.reading import make_image_fit as make_image_fit
 from dance.gan.builtin.models.gaussians import MIN_CLUSTER_IMAGES
 from dance.gan.common.settings import refusal
@@ -141,7 +141,7 @@ def _divide_dataset(config: RunConfig, data: ImageData) -> RunData:
         )
     check_labels(data)
     data = hide_private_metadata(config, data)
-    parts = divide_into_parts(config, data, list_own_numbers(config))
+    parts = divide_into_parts(config, data, list_local_numbers(config))
     is_hub = find_rank(config) in (None, HUB)
     lines = (f"{escape_invisible(data.name)}: {describe_dataset(data)}",) if is_hub else ()
     return RunData(parts=parts, real=data, num_classes=data.num_classes, lines=lines)

@@ -27,7 +27,7 @@ def find_rank(config: RunConfig) -> int | None:
     return int(os.environ["RANK"]) if is_rank else None
 
 
-def list_own_numbers(config: RunConfig) -> list[int]:
+def list_local_numbers(config: RunConfig) -> list[int]:
     """Returns the numbers of the D-Nodes whose images this process has."""
     rank = find_rank(config)
     return [number for number in range(1, config.d_nodes + 1) if rank in (None, number - 1 + config.has_hub)]
@@ -56,7 +56,7 @@ def read_folders(config: RunConfig, history: LabelHistory) -> Datasets:
     """Reads the folders of this process's D-Nodes, and at the hub any test images."""
     root = Path(config.data)
     is_alone = _count_local_d_nodes(config) == 1
-    folders = {number: node_folder(root, number, is_alone) for number in list_own_numbers(config)}
+    folders = {number: node_folder(root, number, is_alone) for number in list_local_numbers(config)}
     if find_rank(config) in (None, HUB) and root.is_dir() and (test_folder := find_test_folder(root)):
         folders[TEST] = test_folder
     fit = make_image_fit(config)
@@ -80,7 +80,7 @@ def read_user_data(config: RunConfig, data: Any) -> ImageData | Datasets | None:
             raise ValueError('data: a dict of node-1, node-2 ... needs RunConfig(partition="folders")')
         return _read_dataset(config, data, "dataset")
     keys = ["test", *(f"node-{number}" for number in range(1, config.d_nodes + 1))]
-    numbers = list_own_numbers(config)
+    numbers = list_local_numbers(config)
     if not is_dict and find_rank(config) is not None:
         data = {keys[max(numbers, default=TEST)]: data}
     if not isinstance(data, Mapping) or not {keys[number] for number in numbers} <= data.keys() <= set(keys):

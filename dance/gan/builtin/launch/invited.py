@@ -1,7 +1,7 @@
 """`dance train --invitation`: the hub's settings reach the other parties as data, through an allow-list.
 
-The run plan holds the settings and, in `ranks`, the name of the site that runs each node. A `Job` checks the
-plan and gives the command line of its machine's nodes. G-Nodes run at the hub.
+The run plan holds the `INVITED_SETTINGS` and, in `ranks`, the site of each node. A `Job` checks the plan,
+and gives the command line of its machine's nodes. G-Nodes run at the hub.
 
 This module must not import torch: the command first sets variables that torch reads on import.
 """

@@ -15,7 +15,7 @@ import torch
 from dance.errors import DanceError, NonFiniteError
 from dance.gan.builtin.config import HUB, RunConfig
 from dance.gan.builtin.data.node_data import FOLDERS, RunData, divide_into_parts, is_private
-from dance.gan.builtin.data.reading import list_own_numbers
+from dance.gan.builtin.data.reading import list_local_numbers
 from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.output.commands import RUN, resume_command
 from dance.gan.builtin.output.following import Follower, OnEvaluation
@@ -44,7 +44,7 @@ def map_data_file(config: RunConfig, descriptor: int) -> RunData:
     data: RunData = torch.load(f"/dev/fd/{descriptor}", mmap=True, weights_only=False)
     if data.parts or data.real is None:
         return data
-    return replace(data, parts=divide_into_parts(config, data.real, list_own_numbers(config)))
+    return replace(data, parts=divide_into_parts(config, data.real, list_local_numbers(config)))
 
 
 def train_in_processes(
