@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
@@ -22,6 +23,7 @@ from dance.gan.builtin.launch.agreement import check_data, follow_plan
 from dance.gan.builtin.launch.hub_settings import list_shared_settings
 from dance.gan.builtin.meeting import Plan, RunMeeting
 from dance.gan.builtin.stopping import Stop
+from dance.gan.common.meeting import SharedError
 from dance.local_sgd import LocalSGD
 
 pytestmark = pytest.mark.processes
@@ -128,6 +130,37 @@ def test_another_version_is_named_first() -> None:
     for said in run_once(_agree, 3):
         assert said["version"].startswith("nodes run different versions of dance: 9.9 at node 0, ")
         assert said["images"].startswith("--data differs between the nodes: labels ")
+
+
+def _refuse_while_a_node_is_late(rank: int, _: int) -> str:
+    read_plan = RunMeeting._read_open_plan
+
+    def read_late(meeting: RunMeeting) -> bytes | None:
+        time.sleep(1)
+        return read_plan(meeting)
+
+    def meet() -> None:
+        with Stop() as stop, RunMeeting(stop, HANGS_S) as meeting:
+            meeting.agree(Plan("run", False, {}))
+            if rank == 2:
+                raise SharedError("it refuses the seed")
+            meeting.begin()
+
+    with pytest.MonkeyPatch.context() as patched:
+        for name, value in {"RANK": rank, "WORLD_SIZE": 3, "MASTER_ADDR": "", "MASTER_PORT": 0}.items():
+            patched.setenv(name, str(value))
+        if rank == 1:
+            patched.setattr(RunMeeting, "_read_open_plan", read_late)
+        with pytest.raises(DanceError) as error:
+            meet()
+    torch.distributed.barrier()
+    return str(error.value)
+
+
+@pytest.mark.slow
+def test_a_node_that_reads_the_plan_late_hears_of_a_refusal() -> None:
+    for message in run_once(_refuse_while_a_node_is_late, 3):
+        assert message.endswith("it refuses the seed")
 
 
 def test_ranks_whose_settings_differ_hear_so_instead_of_waiting_for_each_other() -> None:

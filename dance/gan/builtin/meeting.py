@@ -106,6 +106,7 @@ class RunMeeting(Meeting):
         self.is_returning = self.read("begun") is not None
         self.is_needed = not self.is_returning
         threading.Thread(target=self._watch, name="dance-meeting", daemon=True).start()
+        self.gather(None)  # A refusal would close the plan, and a node without it would wait for the next.
         versions = self._collect("version")
         if len(set(versions.values())) > 1:
             listing = ", ".join(f"{version.decode()} at node {node}" for node, version in versions.items())
