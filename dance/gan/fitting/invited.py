@@ -111,8 +111,10 @@ class _FitJob(Job):
     def _adopt_settings(self, plan: Plan) -> FitConfig:
         """Raises ValueError if the hub's settings are invalid, or contradict a flag of this site."""
         settings = plan.read_settings("fit", HUB_SETTINGS)
+        if len(settings) < len(HUB_SETTINGS):
+            raise ValueError("the hub has left out settings; install the same version at all sites")
         settings = {name: tuple(x) if isinstance(x, list) else x for name, x in settings.items()}
-        if settings.get("labels") and not self._config.labels:
+        if settings["labels"] and not self._config.labels:
             raise ValueError(
                 "the hub's run has --labels, so all sites would learn the names of this site's classes; look "
                 "at them with --labels --dry-run, and pass --labels here too if they are no patients"

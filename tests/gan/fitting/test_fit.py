@@ -187,11 +187,13 @@ def test_a_site_refuses_settings_that_contradict_it_or_name_its_files(discs):
     site.check(Plan(settings={"fit": settings | {"steps": 5}}))
     for change, words in (
         ("image_size", "has True, not 32"),
-        ("out", "unknown"),
+        ("out", "has sent 'out', which sites refuse"),
         ("labels", "--labels here"),
     ):
         with pytest.raises((ValueError, DanceError), match=words):
             site.check(Plan(settings={"fit": settings | {change: True}}))
+    with pytest.raises(ValueError, match="left out settings"):
+        site.check(Plan(settings={"fit": {"steps": 5}}))
     with pytest.raises(ValueError, match="dance join"):
         site.check(Plan())
     for flag, value in (("mirror", True), ("image_size", 32)):
