@@ -149,7 +149,6 @@ class _Rank:
             codec=choose_codec(config, recipe),
             links=config.links,
             weight=self._find_weight(),
-            extra_steps=config.extra_steps,
             batch_norm="local",
             without="closing_round",
             members=self.session.members,
@@ -204,7 +203,7 @@ class _Rank:
                     torch.autograd.backward(fakes, d_node.compute_feedback(fakes, inputs))
                 else:
                     logits = d_node.score(fakes, inputs)
-                    torch.autograd.backward(hub.fill_in(form, logits, len(d_node.batches.images)))
+                    torch.autograd.backward(hub.fill_in(form, logits, len(d_node.batches.data)))
                 g_node.optimizer.step()
             pauses.end_step(d_node.d_loss, d_node.g_loss)
 

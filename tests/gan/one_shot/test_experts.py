@@ -157,14 +157,16 @@ def test_one_node_and_nodes_of_few_images_learn_what_they_have() -> None:
     for nodes, least in (([coloured(300, 200)], 100), ([coloured(300, 200), coloured(200, 350)], 10_000)):
         summaries, plan = planned_for(nodes, least)
         for images, summary, weights in zip(nodes, summaries, plan.weights, strict=True):
-            own = Batches(images=images, size=7, seed=1, node=1)
+            own = Batches(data=NodeData(images=images), size=7, seed=1, node=1)
             weighted = replace(own, weights=image_weights(thumbnails(images), summary, weights))
             assert all(torch.equal(own.batch(k), weighted.batch(k)) for k in range(200))
 
 
 def test_an_epoch_has_each_image_as_often_as_its_weight() -> None:
     weights = torch.tensor([0.0, 0.25, 2.5, 0.75, 1.5] * 4, dtype=torch.float64)
-    batches = Batches(images=torch.arange(20.0).view(20, 1), size=20, seed=0, node=0, weights=weights)
+    batches = Batches(
+        data=NodeData(images=torch.arange(20.0).view(20, 1)), size=20, seed=0, node=0, weights=weights
+    )
     epochs = torch.stack(
         [torch.bincount(batches.batch(k).long().flatten(), minlength=20) for k in range(400)]
     )
@@ -263,6 +265,17 @@ def test_a_generator_far_from_the_others_does_not_join_the_mixture(
     result = trained(CONFIG, noise_images([20, 30, 25]), tmp_path, outlier=100.0)
     assert result.summary["missing_experts"] == [2]
     assert len(load_generator(tmp_path).module.experts) == 2
+
+
+def test_the_hub_refuses_an_invalid_summary_as_it_does_offline(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    encode = Summary.encode
+    monkeypatch.setattr(
+        Summary, "encode", lambda self, codec: encode(self._replace(counts=-self.counts), codec)
+    )
+    with pytest.raises(DanceError, match=r"summary of node 1 is not a valid.*count of images is negative"):
+        trained(CONFIG, [coloured(150, seed=seed) for seed in range(3)], tmp_path)
 
 
 class Line(torch.nn.Module):

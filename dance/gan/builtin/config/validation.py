@@ -9,7 +9,7 @@ from contextlib import suppress
 import dance
 from dance.base import slurm
 from dance.base.records import RecordError, convert
-from dance.gan.builtin.config import ALGORITHMS, MODELS, RunConfig, under_torchrun
+from dance.gan.builtin.config import MODELS, RunConfig, under_torchrun
 from dance.gan.builtin.config.named_settings import describe_problem, list_settings, setting_types
 from dance.gan.builtin.config.objects import FROM_PYTHON
 from dance.gan.builtin.config.settings import CODECS, PAINTER, REFUSED, USE_ATTACH, Loss, check_choice
@@ -49,11 +49,8 @@ def check_names(config: RunConfig) -> None:
                 raise ValueError(f"{name}: expected {expected}, got a {type(element).__name__}; {remedy}")
 
 
-def validate(config: RunConfig, *, world_size: bool = True) -> None:
-    """Raises ValueError, naming value and remedy, for errors that need no data or processes to find.
-
-    With `world_size`, and under torchrun, it also checks that the run has as many processes as it needs.
-    """
+def validate(config: RunConfig) -> None:
+    """Raises ValueError, naming value and remedy, for errors that need no data or processes to find."""
     check_names(config)
     _check_types(config)
     check_device(config.device)
@@ -77,13 +74,10 @@ def validate(config: RunConfig, *, world_size: bool = True) -> None:
         config.node_links()
     except ValueError as error:
         raise refusal("links", str(error)) from None
-    if world_size and under_torchrun():
-        _check_world_size(config)
 
 
 def _check_types(config: RunConfig) -> None:
     """Refuses a setting that does not have the type or the range of its annotation."""
-    check_choice("algorithm", config.algorithm, ALGORITHMS)
     if config.loss == FROM_PYTHON:
         raise refusal("loss", "the run's loss was given from Python; pass it again, as RunConfig(loss=...)")
     values = list_settings(config)
@@ -232,7 +226,6 @@ def _list_acgan_rules(config: RunConfig) -> Iterator[_Rule]:
 def _list_simulation_rules(config: RunConfig) -> Iterator[_Rule]:
     if config.simulate:
         yield "outlier", config.outlier, f"{config.outlier} is for runs without --simulate; drop one"
-        yield "extra_steps", config.extra_steps, "simulated nodes wait for each other; drop it, or --simulate"
         return
     names = []
     if config.num_nodes > 1:  # a single node is in one process anyway
@@ -274,8 +267,10 @@ def _check_topology(config: RunConfig) -> None:
         raise refusal("topology", f"{graph} does not reach consensus; use ring")
 
 
-def _check_world_size(config: RunConfig) -> None:
+def check_world_size(config: RunConfig) -> None:
     """Refuses a number of torchrun processes that differs from the number that the run needs."""
+    if not under_torchrun():
+        return
     world_size = int(os.environ["WORLD_SIZE"])
     if config.simulate and world_size > 1:
         problem = f"all nodes live in one process, but torchrun started {world_size}"
