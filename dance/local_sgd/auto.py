@@ -132,7 +132,7 @@ class TunedRounds(Rounds):
         """Measures a completed message, and switches to the best choice when the round allows it."""
         placement = self.shared.placement
         rows = message.rows
-        if rows is not None:
+        if rows is not None and self.tuner.fits(rows):  # those of a snapshot may be of other codecs
             levels = placement.levels()  # None unless the ranks are grouped into sites
             if levels is not None:
                 rows = average_sketches_by_site(rows, levels.sites)

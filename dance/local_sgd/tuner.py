@@ -168,6 +168,10 @@ class Tuner:
         is_near_end = self.last is not None and _END_GAPS * (self.steps - row_step) >= self.last - self.steps
         return self._rows < _FIRST_ROWS or self._rounds >= self._gap or is_near_end
 
+    def fits(self, rows: torch.Tensor) -> bool:
+        """Returns whether ``rows`` are as long as those of `make_row`."""
+        return rows.shape[1] == len(_Measurements._fields) + 2 * len(self._codecs) + _SKETCH_SIZE
+
     def make_row(self, changes: Sequence[torch.Tensor]) -> torch.Tensor:
         """Returns this rank's measurements, followed by a sketch of the ``changes`` that it sends."""
         now_s = self._clock()

@@ -182,12 +182,27 @@ def other_limits(rank: int) -> Any:
     return found, first.local.state_dict()["learning"]["work_s"][1]
 
 
+def other_codecs(rank: int) -> Any:
+    """The pending message of a snapshot has rows with the speeds of five codecs; the new run has one."""
+    first = Run(rank, codec="auto", delay=1).go(1)
+    state = first.local.state_dict()
+    assert state["message"]["sent"]["rows"] is not None
+    run = Run(rank, codec="int8", delay=1)
+    for name, each in first.tensors.items():
+        run.tensors[name].copy_(each)
+    run.local.load_state_dict(state)
+    first.local.sync()
+    run.go(5).local.sync()
+    return run.seen[-1][0], run.bits()
+
+
 JOBS: dict[str, Callable[[int], Any]] = {
     "alike": choose_alike,
     "bytes": within_bytes,
     "time": within_time,
     "resume": resume,
     "limits": other_limits,
+    "codecs": other_codecs,
     "air": change_in_the_air,
 }
 
@@ -219,6 +234,12 @@ def test_limits_given_now_override_those_of_a_snapshot() -> None:
         assert steps[0] == 50
         assert budget[1] <= 1.03 * 20_000 * 300 / 60
         assert night[2] == steps[2] == budget[2] == {"int8:block=256"}
+
+
+def test_a_run_with_pending_measurements_resumes_with_another_codec() -> None:
+    first, second = (answers["codecs"] for answers in ran(2))
+    assert first == second
+    assert first[0] == "int8:block=256"
 
 
 def test_the_arithmetic_of_a_round_counts_as_its_cost() -> None:
