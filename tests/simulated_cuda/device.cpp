@@ -245,6 +245,9 @@ struct Hooks final : at::CUDAHooksInterface {
   bool hasCUDA() const override { return true; }
   bool isBuilt() const override { return true; }
   bool isAvailable() const override { return true; }
+  // The first call of attention asks for these. Older versions of torch lack the second.
+  long versionCuDNN() const override { return 0; }
+  virtual long versionRuntimeCuDNN() const { return 0; }
   bool hasPrimaryContext(DeviceIndex) const override { return true; }
   DeviceIndex deviceCount() const override { return kDevices; }
   int getNumGPUs() const override { return kDevices; }
