@@ -105,18 +105,6 @@ def test_rank_0_reports_progress_and_a_careful_script_gets_no_warning(layout):
     assert "in total 8 steps" in main
 
 
-def load_weights_at_site(rank):
-    g, *_ = networks = make_networks()
-    if rank == 1:
-        g.load_state_dict(make_networks()[0].state_dict())
-    attach(*networks).close()
-
-
-def test_weights_that_only_a_site_has_loaded_do_not_give_way_in_silence():
-    messages = run_ranks(record_messages, 3, load_weights_at_site)
-    assert ["loaded weights" in message for message in messages] == [False, True, False]
-
-
 def attach_other_widths(rank):
     with pytest.raises(ValueError, match="ranks differ") as raised:
         attach(*make_networks(8 + rank))

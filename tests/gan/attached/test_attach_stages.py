@@ -12,7 +12,7 @@ from torch import nn
 
 from dance.gan import attach
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = pytest.mark.processes
 FORMS = [{}, {"main_has_data": True}, {"layout": "data-parallel"}]
 STEPS = 2
 

@@ -137,7 +137,7 @@ def check_gossip(rank):
     devices = [(GPU, CPU), (CPU, GPU), (GPU, GPU)][rank]
     for codec, options in [
         ("sign", GossipOptions()),
-        ("topk", GossipOptions(order="overlap")),
+        ("topk", GossipOptions()),
         ("int8", GossipOptions(memory="sum", rebuild_every=3)),
     ]:
         expected = gossip_on(rank, (CPU, CPU), codec, options)

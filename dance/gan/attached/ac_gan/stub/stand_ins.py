@@ -116,14 +116,16 @@ def refuse(usage: str) -> NoReturn:
 def convert(tensor: Tensor, gradients: RemoteGradients, index: int, name: str, patches: PatchSet) -> None:
     """Turns a parameter or a buffer into a stand-in until ``patches`` are undone, and frees its memory."""
     gradient = make_gradient(tensor, gradients, index, name)
-    # Only finite buffers are averaged, so a later stage must find the same ones finite as rank 0 does.
-    is_finite_buffer = not isinstance(tensor, nn.Parameter) and bool(tensor.isfinite().all())
+    # A later stage gets only finite values from rank 0, and must find the same buffers finite as that does.
+    later_values = tensor.data if tensor.isinf().any() else _make_placeholder(tensor)
+    if not isinstance(tensor, nn.Parameter) and tensor.isfinite().all():
+        later_values = tensor.new_zeros(())
     strides = torch.empty_like(tensor, device="meta").stride()  # keeps channels_last
     tensor.data = _make_placeholder(tensor)
     tensor.grad = None
     remote = _RemoteTensor(gradients, index, f"the generator's {name!r}")
     vars(tensor).update(_remote=remote, _gradient=gradient, _patches=patches)
-    patches.on_undo(lambda: _restore(tensor, strides, is_finite_buffer))
+    patches.on_undo(lambda: _restore(tensor, strides, later_values))
     patches.set_class(tensor, _Weight if isinstance(tensor, nn.Parameter) else _StandIn)
 
 
@@ -133,13 +135,11 @@ def release(tensor: Tensor) -> None:
         tensor._patches.undo()
 
 
-def _restore(tensor: Tensor, strides: tuple[int, ...], is_finite_buffer: bool) -> None:
-    """Gives a former stand-in its memory back. All but finite buffers keep their placeholder's NaN."""
+def _restore(tensor: Tensor, strides: tuple[int, ...], values: Tensor) -> None:
+    """Gives a former stand-in its memory back, and fills that with ``values``."""
     for name in ("_remote", "_gradient", "_patches"):
         delattr(tensor, name)
-    tensor.data = tensor.data.new_empty_strided(tensor.shape, strides).copy_(tensor.data)
-    if is_finite_buffer:
-        tensor.data.zero_()
+    tensor.data = tensor.data.new_empty_strided(tensor.shape, strides).copy_(values)
 
 
 def make_gradient(tensor: Tensor, gradients: RemoteGradients, index: int, name: str) -> Tensor:
