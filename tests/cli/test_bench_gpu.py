@@ -338,7 +338,7 @@ if sys.argv[0] == "pip":
 sys.path[:0] = [".", "{ROOT}/tests/support"]
 import numpy, simulated_gpu, simulated_nccl, torch, torch.distributed as dist
 simulated_gpu.start(simulated_gpu.build())
-simulated_nccl.register()
+simulated_nccl.stand_in()
 def init_process_group(backend, plain=dist.init_process_group, **options):
     dist.distributed_c10d._get_object_coll_device = lambda group=None: torch.device("cuda")
     plain(backend.replace("nccl", simulated_nccl.NAME), **options)
@@ -403,6 +403,7 @@ def run_pytest_benchmark(_, has_gpu):
         simulated_gpu.start(simulated_gpu.build())
         dance.bench.roofline._WARM_UP_S = 0.0
     os.environ.update(DANCE_BENCH_NUMEL="512Ki", CUDA_VISIBLE_DEVICES="")
+    os.environ.pop("PYTEST_XDIST_WORKER", None)  # in a worker, pytest-benchmark measures nothing
     with TemporaryDirectory() as folder, redirect_stdout(io.StringIO()) as out:
         path = Path(folder, "results.json")
         options = ["-k", "cuda and int8 and not peer", "-rs", f"--benchmark-json={path}"]

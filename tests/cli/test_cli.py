@@ -456,12 +456,12 @@ def test_ctrl_c_leaves_a_usable_run(tmp_path: Path) -> None:
     process = subprocess.Popen(
         [sys.executable, "-m", "dance", *arguments, "--out", str(out)], stdout=subprocess.PIPE, text=True
     )
-    wait_for((out / "checkpoints").exists, process)
+    wait_for(lambda: any(out.glob("checkpoints/round-*")), process)
     process.send_signal(signal.SIGINT)
     text, _ = process.communicate(timeout=HANGS_S)
     assert process.returncode == 130
     assert f"dance train --resume {out}" in text
-    for name in ("summary.json", "samples.png", "curves.png"):
+    for name in ("summary.json", "samples.png", "report.html"):
         assert (out / name).exists()
     rounds = json.loads((out / "summary.json").read_text())["rounds"]
     assert (out / "checkpoints" / f"round-{rounds:08d}").is_dir()

@@ -95,7 +95,8 @@ def _noted(rank: int) -> list[dict[str, Any]]:
     clock, notes = _Clock(), _Notes()
 
     def link_estimate(auto: Auto) -> LinkEstimate | None:
-        clock.now_s += 1.0
+        is_noted = sys._getframe(1).f_globals is vars(auto_links)  # auto also asks itself
+        clock.now_s += is_noted
         return LinkEstimate(rate_mbps=7.0, latency_s=0.0)
 
     auto_links.time, Auto.link_estimate = clock, link_estimate  # type: ignore[assignment,method-assign]

@@ -169,6 +169,7 @@ def save_in_emergency(rank: int, library: str, where: str) -> Any:
             dist.barrier(side_group)
 
     train(library, after_step)
+    agreement.PATIENCE_S = 0.0  # since Python 3.15 a forked rank lingers at its exit
     return read_saved() == expected
 
 

@@ -21,7 +21,12 @@ from dance.codecs.lossless import CHUNK
 from dance.patches import WrongBaseError, apply, cuda, diff, digest
 
 COMPARISON = "tests/emulated_cuda/patches.cpp"
+CPU_PARTS = ("/parallel.cpp.o", "/targets.cpp.o", "/dispatch.cpp.o", "dance_cpu_")
 INCLUDES = ("-Itests/emulated_cuda", "-Icsrc", "-I.")
+
+
+def list_objects(*places: str) -> list[Path]:
+    return [path for path in build.objects() if any(place in str(path) for place in places)]
 
 
 def compare(program: Path, **environment: str) -> None:
@@ -36,10 +41,11 @@ def compare(program: Path, **environment: str) -> None:
 @pytest.mark.native
 @pytest.mark.exhaustive
 def test_kernels_on_an_emulated_device_equal_the_cpu(tmp_path: Path) -> None:
-    sources = [COMPARISON, "cuda/patches.cu", "cuda/lossless.cu", "csrc/cpu/parallel.cpp"]
-    sources += map(str, build.ROOT.glob("csrc/patches/*.cpp"))
+    sources = [COMPARISON, "cuda/patches.cu", "cuda/lossless.cu"]
+    sources += (str(path) for path in build.ROOT.glob("csrc/patches/*.cpp") if path.name != "sums.cpp")
     flags = ["-std=c++17", "-O1", "-pthread", "-DDANCE_TARGET=baseline", "-fsanitize=alignment", *INCLUDES]
-    build.run(build.compiler(), *flags, "-x", "c++", *sources, "-o", tmp_path / "compare")
+    parts = list_objects(*CPU_PARTS)
+    build.run(build.compiler(), *flags, *parts, "-x", "c++", *sources, "-o", tmp_path / "compare")
     compare(tmp_path / "compare", UBSAN_OPTIONS="halt_on_error=1")
 
 
@@ -47,8 +53,9 @@ def test_kernels_on_an_emulated_device_equal_the_cpu(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.native
 def test_the_ptx_of_the_kernels_equals_the_cpu(tmp_path: Path) -> None:
-    names = ("patches.cu.o", "lossless.cu.o", "arrays.cpp.o", "parallel.cpp.o")
-    parts = [path for path in build.objects() if path.name in names or "dance_patches_" in str(path)]
+    parts = list_objects(
+        "/patches.cu.o", "/lossless.cu.o", "/patches/arrays.cpp.o", "dance_patches_", *CPU_PARTS
+    )
     flags = ["-std=c++17", "-O1", "-pthread", "-DON_PTX", *INCLUDES]
     build.run(
         build.compiler(),

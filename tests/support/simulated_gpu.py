@@ -303,6 +303,7 @@ _resize_on_cpu: Any = torch.UntypedStorage.resize_
 def _replace_torch_cuda() -> None:
     cuda: Any = torch.cuda
     cuda._initialized = True
+    cuda._is_in_bad_fork = lambda: False  # the parent may have looked for a real GPU
     cuda.Stream, cuda.Event = Stream, Event
     cuda.device, cuda.stream, cuda.current_stream = _UsingDevice, _using_stream, _current_stream
     torch.UntypedStorage.resize_ = _resize_storage  # type: ignore[assignment, method-assign]

@@ -10,6 +10,7 @@ from unittest import mock
 
 import pytest
 import simulated_gpu
+import simulated_nccl
 import simulated_ranks
 import torch
 from processes import run_once, run_ranks
@@ -161,6 +162,7 @@ def test_the_pipelined_ac_gan_trains_through_the_image_codec_on_simulated_gpus()
 def train_machine(_, device, loses_sums=False):
     if device == "cuda":
         simulated_gpu.start(simulated_gpu.build())
+        simulated_nccl.stand_in()
     if loses_sums:
         Machine.add_up = lambda *_: None
     return run_main(training, "machine", "--device", device)

@@ -67,6 +67,8 @@ LAYERS = {
     "integer weights": (Quantized, nn.Identity),
     "cache": (Cache, nn.Identity),
 }
+if not hasattr(torch.jit, "script"):
+    del LAYERS["TorchScript"]
 METHODS = {
     "ddp": None,
     "synchronous": {"method": "synchronous"},
