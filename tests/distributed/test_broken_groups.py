@@ -86,6 +86,8 @@ def _left(rank: int, world: int) -> dict[str, bool]:
             lifetime.interrupt(group)
         lifetime.destroy(group)
         del group
+        with suppress(AssertionError):  # a waiting thread drops its task just after it has reported
+            wait_for(lambda kept=kept: kept() is None)
         left[name] = kept() is not None
     return left
 
