@@ -21,7 +21,6 @@ from dance.batch_norm.summary import Key, Layout, LayoutState, Vector
 _MAX_IDLE_STEPS = 200  # a call that no site has made for so long leaves the summary
 _MAX_WAITING_STEPS = 16  # until the pairs of a step leave the device
 _MAX_ABSENT_STEPS = 10  # of a main call, while its layer gets others
-_USUAL_MAX_PAIRS = 96  # of a layer; each step of a critic with a penalty has about ten
 
 
 class NormState(TypedDict):
@@ -72,9 +71,6 @@ class AllSitesNorm:
         self._summary: Vector | None = None  # the latest, until its round ends
         self._steps = 0
         self._agreement = Agreement(self._layers, is_exact=bool(norms) and set(norms) <= set(exact))
-        most_values = _USUAL_MAX_PAIRS * sum(1 + 2 * layer.channels for layer in self._layers)
-        self.usual_max_numel = self.numel + most_values
-        """A length of the summary that only a script with very many calls exceeds."""
 
     @property
     def numel(self) -> int:

@@ -1,6 +1,6 @@
 """Compressed gossip (CHOCO, Koloskova et al. 2019): nodes average parameters in compressed packets.
 
-    choco, node, hub     gossip in a training loop, a node on a graph, and gossip through a relay
+    choco, node          gossip in a training loop, and a node on a graph
     vectors, step_size   the flat vectors, and the step size with its guard
     replica, repair      the recovery from lost nodes, and the repair of public copies
 

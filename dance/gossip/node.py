@@ -1,4 +1,4 @@
-"""Nodes of compressed gossip: their base class, and a node on a graph (Koloskova et al. 2019).
+"""`GossipNode`: a node of compressed gossip on a graph (Koloskova et al. 2019).
 
 With a codec C, which compresses a vector into a packet, a round is:
 
@@ -18,9 +18,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from functools import partial
+from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar
 
 import torch
@@ -28,62 +26,89 @@ import torch
 from dance.base.snapshot import Copyable
 from dance.codecs import Codec, Like, Uncompressed
 from dance.codecs import codec as to_codec
-from dance.codecs.coding import encode
-from dance.codecs.packet import Packet
+from dance.codecs.coding import encode, encode_difference
+from dance.codecs.packet import Packet, derive_seed
 from dance.distributed.exchange import Expected, Message
 from dance.gossip.step_size import DivergenceGuard, GossipOptions, default_step_size
-from dance.gossip.vectors import (
-    Copies,
-    Sums,
-    check_finite,
-    choose_initial_copy,
-    derive_packet_seed,
-    encode_change,
-    load_vectors,
-)
+from dance.gossip.vectors import Copies, Sums, check_finite, choose_initial_copy, load_vectors
 from dance.topology import Topology
 
 _COPIES_NBYTES = 1 << 30  # beyond this size of all copies, memory="auto" keeps their sum
 _LOG = logging.getLogger("dance.gossip")
 
 
-class NodeBase(Copyable):
-    """Base class of `GossipNode` and `HubNode`: theta, codec, step size, guards and snapshots of one node.
+class GossipNode(Copyable):
+    """One node of gossip on a graph, for use with your own transport.
 
-    ``node`` is the node's id. ``choose_step_size`` returns a codec's step size if that of ``options`` is
-    "auto". ``keys`` name the public copies that get a `DivergenceGuard`.
+    Per round call `encode`, exchange the packets and call `receive`; with an `Exchange`, deliver `messages`
+    and `expected`. Public copies and encoded packets are on the device of ``theta``; `receive` takes packets
+    of any device.
+
+    Args:
+        theta: The weights, a flat float32 CPU or CUDA tensor that is changed in place.
+        topology: An undirected graph.
+        position: This node's position in it.
+        options: Codec, step size and further options.
+        reference: The public copy that all nodes start from; None takes ``theta``, which must then be equal
+            at all nodes.
+        ids: The node ids of the positions, if they are not 0..n-1.
+
+    Raises:
+        ValueError: The graph is directed or not connected, or an argument does not fit the others.
+
+    Example:
+        >>> node = GossipNode(torch.zeros(1000), dance.topology.ring(4), 0)
+        >>> sorted(node.encode())  # a packet for each peer
+        [1, 3]
     """
 
     _attribute_factories: ClassVar = {"_packets": dict}  # a copy or a pickle starts without these buffers
-
     alarm = False
     """True if a guard asks for a smaller step: call `halve` at all nodes."""
 
     def __init__(
         self,
         theta: torch.Tensor,
-        options: GossipOptions,
-        node: int,
-        choose_step_size: Callable[[Codec], float],
-        keys: Iterable[int],
+        topology: Topology,
+        position: int,
+        options: GossipOptions | None = None,
+        *,
+        reference: torch.Tensor | None = None,
+        ids: Sequence[int] | None = None,
     ) -> None:
+        initial_copy = choose_initial_copy(theta, reference)
+        if not topology.symmetric:
+            raise ValueError(
+                f"gossip: {topology} is directed, which does not preserve the mean of public copies; "
+                "use a symmetric matrix or sequence"
+            )
+        self.topology = topology
+        self.position = position
+        self.ids = tuple(range(topology.num_nodes)) if ids is None else tuple(ids)
+        if len(self.ids) != topology.num_nodes:
+            raise ValueError(f"gossip: expected {topology.num_nodes} ids for {topology}, got {len(self.ids)}")
+        self._fixed = topology.period == 1  # whether every round has the same graph
+        all_neighbors = topology.distinct_neighbors(position)
+        # This node's public copies: one on a fixed graph, one per edge of a sequence.
+        self._own = {key: initial_copy.clone() for key in self._get_copy_keys(all_neighbors)}
         self.theta = theta
-        self.options = options
-        self.node = node
+        self.options = GossipOptions() if options is None else options
+        self.node = self.ids[position]
         self.round = 0
-        self._codec = to_codec(options.codec)
-        self._default: Callable[[Codec], float] | None = None  # chooses an automatic step size
-        if options.step_size == "auto":
-            self._default = choose_step_size
-            self._full_step = choose_step_size(self._codec)
+        self._codec = to_codec(self.options.codec)
+        if self.options.step_size == "auto":
+            self._full_step = default_step_size(self._codec, topology)
         else:
-            self._full_step = float(options.step_size)
+            self._full_step = float(self.options.step_size)
         self._backoff = 1.0  # a power of two: the product of all halvings
-        self._guards: dict[int, DivergenceGuard] = {}
-        if options.guard:
-            self._guards = {key: DivergenceGuard() for key in keys}
+        self._guards = {key: DivergenceGuard() for key in self._own if self.options.guard}
         self._packets: dict[int, Packet] = {}  # kept to reuse their memory
         self._sent: dict[int, Packet] | None = None  # this round's packets by key; None between rounds
+        self._theirs: Copies | Sums  # the public copies of its neighbours
+        if self._should_keep_sums():
+            self._theirs = Sums(initial_copy, position, topology.weights()[position])
+        else:
+            self._theirs = Copies(initial_copy, all_neighbors)
 
     @property
     def codec(self) -> Codec:
@@ -96,8 +121,8 @@ class NodeBase(Copyable):
         if codec == self._codec:
             return
         self._codec = codec
-        if self._default is not None:
-            self._full_step = self._default(codec)
+        if self.options.step_size == "auto":
+            self._full_step = default_step_size(codec, self.topology)
         for guard in self._guards.values():
             guard.reset()
 
@@ -130,149 +155,6 @@ class NodeBase(Copyable):
             self.options.key,
             self.step_size,
         )
-
-    def _require_sent_packets(self) -> dict[int, Packet]:
-        """Returns this round's packets by key. Raises ValueError if `encode` has not been called yet."""
-        if self._sent is None:
-            raise ValueError(f"gossip: round {self.round} is not sent yet; call encode before receive")
-        return self._sent
-
-    def _check_unsent(self) -> None:
-        """Raises ValueError if this round is already sent, NonFiniteError if theta is not finite."""
-        if self._sent is not None:
-            raise ValueError(f"gossip: round {self.round} is already sent; call receive before encode")
-        check_finite(self.theta, self.node, self.options.nonfinite)
-
-    def _probe(self, key: int, reference: torch.Tensor) -> None:
-        """Lets the guard of the public copy ``key`` measure its distance to theta, before encoding."""
-        if key in self._guards:
-            self._guards[key].probe(self.theta, reference)
-
-    def _encode_change(self, key: int, reference: torch.Tensor, suffix: str = "") -> Packet:
-        """Encodes theta - reference and adds the decoded packet to ``reference``, the public copy ``key``."""
-        self._probe(key, reference)
-        self._packets[key] = encode_change(
-            self.theta,
-            reference,
-            self.codec,
-            self.options,
-            round_=self.round,
-            sender=self.node,
-            suffix=suffix,
-            out=self._packets.get(key),
-        )
-        return self._packets[key]
-
-    @contextmanager
-    def _guard_mix(self, keys: Iterable[int]) -> Iterator[None]:
-        """Lets the guards of ``keys`` measure how the block moves theta; sets the alarm if one fires."""
-        guards = [self._guards[key] for key in keys if key in self._guards]
-        if not guards:
-            yield
-            return
-        old_sample = DivergenceGuard.sample(self.theta)
-        yield
-        for guard in guards:
-            is_diverging = guard.mixed(old_sample, self.theta)
-            self.alarm = self.alarm or is_diverging
-
-    def _get_state_vectors(self) -> dict[str, torch.Tensor]:
-        """Returns the vectors of a snapshot."""
-        raise NotImplementedError
-
-    def state_dict(self) -> dict[str, Any]:
-        """Returns a snapshot of everything but theta, which belongs to the caller."""
-        if self._sent is not None:
-            raise ValueError("gossip: a round is under way; save the state between receive and encode")
-        state: dict[str, Any] = {
-            "round": self.round,
-            "codec": str(self._codec),
-            "full_step": self._full_step,  # the step size before any halving
-            "backoff": self._backoff,
-            "alarm": self.alarm,
-        }
-        for key, guard in self._guards.items():
-            for name, value in guard.state_dict().items():
-                state[f"guard.{key}.{name}"] = value
-        for name, vector in self._get_state_vectors().items():
-            state[name] = vector.clone()
-        return state
-
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Loads a snapshot; a round that was under way is dropped."""
-        load_vectors(self._get_state_vectors(), state)
-        self._codec = to_codec(state["codec"])
-        self._full_step = float(state["full_step"])
-        self._backoff = float(state["backoff"])
-        self.alarm = bool(state["alarm"])
-        for key, guard in self._guards.items():
-            prefix = f"guard.{key}."
-            guard_names = [name for name in state if name.startswith(prefix)]
-            guard.load_state_dict({name.removeprefix(prefix): state[name] for name in guard_names})
-        self.round = int(state["round"])
-        self._sent = None
-        self._packets.clear()
-
-
-class GossipNode(NodeBase):
-    """One node of gossip on a graph, for use with your own transport.
-
-    Per round call `encode`, exchange the packets and call `receive`; with an `Exchange`, deliver `messages`
-    and `expected`. Public copies and encoded packets are on the device of ``theta``; `receive` takes packets
-    of any device.
-
-    Args:
-        theta: The weights, a flat float32 CPU or CUDA tensor that is changed in place.
-        topology: An undirected graph.
-        position: This node's position in it.
-        options: Codec, step size and further options.
-        reference: The public copy that all nodes start from; None takes ``theta``, which must then be equal
-            at all nodes.
-        ids: The node ids of the positions, if they are not 0..n-1.
-
-    Raises:
-        ValueError: The graph is directed or not connected, or an argument does not fit the others.
-
-    Example:
-        >>> node = GossipNode(torch.zeros(1000), dance.topology.ring(4), 0)
-        >>> sorted(node.encode())  # a packet for each peer
-        [1, 3]
-    """
-
-    def __init__(
-        self,
-        theta: torch.Tensor,
-        topology: Topology,
-        position: int,
-        options: GossipOptions | None = None,
-        *,
-        reference: torch.Tensor | None = None,
-        ids: Sequence[int] | None = None,
-    ) -> None:
-        initial_copy = choose_initial_copy(theta, reference)
-        if not topology.symmetric:
-            raise ValueError(
-                f"gossip: {topology} is directed, which does not preserve the mean of public copies; "
-                "use a symmetric matrix or sequence"
-            )
-        self.topology = topology
-        self.position = position
-        self.ids = tuple(range(topology.num_nodes)) if ids is None else tuple(ids)
-        if len(self.ids) != topology.num_nodes:
-            raise ValueError(f"gossip: expected {topology.num_nodes} ids for {topology}, got {len(self.ids)}")
-        self._fixed = topology.period == 1  # whether every round has the same graph
-        all_neighbors = topology.distinct_neighbors(position)
-        # This node's public copies: one on a fixed graph, one per edge of a sequence.
-        self._own = {key: initial_copy.clone() for key in self._get_copy_keys(all_neighbors)}
-        choose_step_size = partial(default_step_size, topology=topology)
-        if options is None:
-            options = GossipOptions()
-        super().__init__(theta, options, self.ids[position], choose_step_size, self._own)
-        self._theirs: Copies | Sums  # the public copies of its neighbours
-        if self._should_keep_sums():
-            self._theirs = Sums(initial_copy, position, topology.weights()[position])
-        else:
-            self._theirs = Copies(initial_copy, all_neighbors)
 
     @property
     def reference(self) -> torch.Tensor:
@@ -328,7 +210,9 @@ class GossipNode(NodeBase):
         On a fixed graph all get the same packet. Its memory is reused in the next round. Raises
         NonFiniteError, with nothing changed, if theta is not finite.
         """
-        self._check_unsent()
+        if self._sent is not None:
+            raise ValueError(f"gossip: round {self.round} is already sent; call receive before encode")
+        check_finite(self.theta, self.node, self.options.nonfinite)
         neighbors = self._get_neighbors()
         self._sent = {key: self._encode_copy(key) for key in self._get_copy_keys(neighbors)}
         return {self.ids[neighbor]: self._sent[self._get_copy_key(neighbor)] for neighbor in neighbors}
@@ -345,6 +229,12 @@ class GossipNode(NodeBase):
         self._sent = None
         self._mix()
         self.round += 1
+
+    def _require_sent_packets(self) -> dict[int, Packet]:
+        """Returns this round's packets by key. Raises ValueError if `encode` has not been called yet."""
+        if self._sent is None:
+            raise ValueError(f"gossip: round {self.round} is not sent yet; call encode before receive")
+        return self._sent
 
     def _check_packets(self, packets: Mapping[int, Packet]) -> None:
         """Raises ValueError unless there is exactly one packet per peer, of the size of theta."""
@@ -418,15 +308,21 @@ class GossipNode(NodeBase):
     def _encode_copy(self, key: int) -> Packet:
         """Returns this round's packet for the public copy ``key``: its change, or all of it for a rebuild."""
         reference = self._own[key]
-        if not self._is_rebuild_round():
-            seed_suffix = "" if self._fixed else f"/{self.ids[key]}"
-            return self._encode_change(key, reference, seed_suffix)
-        # Send the public copy itself. Restarting the copies from theta would make the codec "sign" diverge at
-        # its usual step size: the remaining difference is then sparse, and is spread over a whole block.
-        self._probe(key, reference)
-        packet = encode(
-            reference, Uncompressed(), seed=derive_packet_seed(self.options, self.round, self.node)
-        )
+        if key in self._guards:
+            self._guards[key].probe(self.theta, reference)
+        seed_key = self.options.key if self._fixed else f"{self.options.key}/{self.ids[key]}"
+        seed = derive_seed(self.options.run_seed, self.round, self.node, seed_key, "gossip")
+        if self._is_rebuild_round():
+            # Restarting the copies from theta would make the codec "sign" diverge at its usual step size: the
+            # remaining difference is then sparse, and is spread over a whole block.
+            packet = encode(reference, Uncompressed(), seed=seed)
+        else:
+            spare = self._packets.get(key)
+            out = spare if spare is not None and spare.codec == self.codec else None
+            packet = encode_difference(
+                self.theta, reference, self.codec, seed=seed, nonfinite=self.options.nonfinite, out=out
+            )
+            self._packets[key] = packet
         packet.round = self.round
         packet.sender = self.node
         return packet
@@ -434,13 +330,49 @@ class GossipNode(NodeBase):
     def _mix(self) -> None:
         """Moves theta towards the public copies of the neighbours of this round."""
         neighbors = self._get_neighbors()
-        with self._guard_mix(self._get_copy_keys(neighbors)):
-            if isinstance(self._theirs, Sums):
-                self._theirs.mix(self.theta, self.reference, self.step_size)
-            else:
-                sent_copies = {neighbor: self._own[self._get_copy_key(neighbor)] for neighbor in neighbors}
-                row = self.topology.weights(self.round)[self.position]
-                self._theirs.mix(self.theta, sent_copies, row, self.step_size)
+        guards = [self._guards[key] for key in self._get_copy_keys(neighbors) if key in self._guards]
+        old_samples = [guard.sample(self.theta) for guard in guards]
+        if isinstance(self._theirs, Sums):
+            self._theirs.mix(self.theta, self.reference, self.step_size)
+        else:
+            sent_copies = {neighbor: self._own[self._get_copy_key(neighbor)] for neighbor in neighbors}
+            row = self.topology.weights(self.round)[self.position]
+            self._theirs.mix(self.theta, sent_copies, row, self.step_size)
+        for guard, old_sample in zip(guards, old_samples, strict=True):
+            self.alarm |= guard.mixed(old_sample, self.theta)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Returns a snapshot of everything but theta, which belongs to the caller."""
+        if self._sent is not None:
+            raise ValueError("gossip: a round is under way; save the state between receive and encode")
+        state: dict[str, Any] = {
+            "round": self.round,
+            "codec": str(self._codec),
+            "full_step": self._full_step,  # the step size before any halving
+            "backoff": self._backoff,
+            "alarm": self.alarm,
+        }
+        for key, guard in self._guards.items():
+            for name, value in guard.state_dict().items():
+                state[f"guard.{key}.{name}"] = value
+        for name, vector in self._get_state_vectors().items():
+            state[name] = vector.clone()
+        return state
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Loads a snapshot; a round that was under way is dropped."""
+        load_vectors(self._get_state_vectors(), state)
+        self._codec = to_codec(state["codec"])
+        self._full_step = float(state["full_step"])
+        self._backoff = float(state["backoff"])
+        self.alarm = bool(state["alarm"])
+        for key, guard in self._guards.items():
+            prefix = f"guard.{key}."
+            guard_names = [name for name in state if name.startswith(prefix)]
+            guard.load_state_dict({name.removeprefix(prefix): state[name] for name in guard_names})
+        self.round = int(state["round"])
+        self._sent = None
+        self._packets.clear()
 
     def _get_state_vectors(self) -> dict[str, torch.Tensor]:
         """Returns the public copies of this node and of its neighbours, under their names in a snapshot."""

@@ -29,7 +29,6 @@ _MEMORIES = ("auto", "copies", "sum")
 _RING_STEP_SIZES = {"none": 1.0, "fp16": 0.9, "bf16": 0.9, "int8": 0.9, "sign": 0.5}
 _STEP_PER_CONTRACTION = 3.0  # top-k: 0.3 at 10 %, 0.03 at 1 %; a codec without an entry as top-k
 _MAX_DERIVED_STEP = 0.9
-_HUB_STEP_SIZES = {"sign": 0.95}  # through a hub, for codecs that are below _FINE_CONTRACTION
 _RING_NEIGHBOR_WEIGHT = 2.0 / 3.0  # 1 - w_ii on that ring
 _FINE_CONTRACTION = 0.7  # codecs of at least this contraction are stable at their step size on any graph
 
@@ -89,16 +88,15 @@ class GossipOptions:
             raise ValueError(f"gossip: expected a step size in (0, 1] or 'auto', got {self.step_size!r}")
 
 
-def default_step_size(codec: Like, topology: Topology | None = None) -> float:
+def default_step_size(codec: Like, topology: Topology) -> float:
     """Computes the step size that "auto" selects.
 
     The limit is a node's total mixing weight on its neighbours, not the spectral gap: top-10 % diverges at
-    0.3 on the complete graph of 8 (gap 1), but not on a ring of 32 (gap 1/78). Through a hub that weight is
-    1; sign is an exception there, because steps below 0.9 end in a limit cycle.
+    0.3 on the complete graph of 8 (gap 1), but not on a ring of 32 (gap 1/78).
 
     Args:
         codec: The codec of the packets.
-        topology: The graph; None for gossip through a hub.
+        topology: The graph.
 
     Returns:
         The value for a ring of 8, on other graphs times ((2/3) / max_i (1 - w_ii))^2 if that is below 1.
@@ -117,7 +115,7 @@ def default_step_size(codec: Like, topology: Topology | None = None) -> float:
             f"{codec}: gossip needs a codec of known contraction; use a smaller block or another codec, "
             "such as rice with an error below 1. A codec in Python may set it in its class: contraction = 0.5"
         )
-    if topology is not None and topology.num_nodes > 1 and topology.spectral_gap() == 0.0:
+    if topology.num_nodes > 1 and topology.spectral_gap() == 0.0:
         raise ValueError(
             f"{topology}: its nodes never agree (spectral gap 0); connect them or lengthen the sequence"
         )
@@ -125,8 +123,6 @@ def default_step_size(codec: Like, topology: Topology | None = None) -> float:
     ring_step = _RING_STEP_SIZES.get(codec.name, derived_step)
     if contraction >= _FINE_CONTRACTION:
         return ring_step
-    if topology is None:
-        return _HUB_STEP_SIZES.get(codec.name, ring_step * _RING_NEIGHBOR_WEIGHT**2)
     neighbor_weight = _find_max_neighbor_weight(topology)
     if neighbor_weight <= _RING_NEIGHBOR_WEIGHT:
         return ring_step

@@ -1,4 +1,4 @@
-"""The flat vectors of gossip: checks, encoding, and two ways to store the neighbours' public copies."""
+"""The flat vectors of gossip: their checks, and two ways to store the neighbours' public copies."""
 
 from __future__ import annotations
 
@@ -8,28 +8,16 @@ from collections.abc import Iterable, Mapping
 import numpy as np
 import torch
 
-from dance.codecs import Codec
-from dance.codecs.coding import decode, encode_difference, mix
-from dance.codecs.packet import Packet, derive_seed
+from dance.codecs.coding import decode, mix
+from dance.codecs.packet import Packet
 from dance.distributed.devices.device_packets import find_kernel_problem
 from dance.distributed.devices.pcie import move_packet, read_scalars
 from dance.errors import NonFiniteError
-from dance.gossip.step_size import GossipOptions
 from dance.topology import Matrix
 
 _CPU_CHUNK = 1 << 16  # elements mixed at a time, so that they stay in cache
 _GPU_CHUNK = 1 << 23  # enough to hide the cost of a launch
 _FIXED_POINT_SCALE = 2.0**24  # float32 has 24 significant bits
-
-
-def _get_chunk_size(vector: torch.Tensor) -> int:
-    return _GPU_CHUNK if vector.is_cuda else _CPU_CHUNK
-
-
-def list_chunks(vector: torch.Tensor) -> list[slice]:
-    """Returns the pieces in which to work through ``vector`` on its device."""
-    size = _get_chunk_size(vector)
-    return [slice(start, start + size) for start in range(0, len(vector), size)]
 
 
 def add_packet(vector: torch.Tensor, packet: Packet, weight: float = 1.0) -> None:
@@ -59,9 +47,10 @@ class Copies:
         ``sent_copies`` holds this node's copy at each neighbour j, and ``row`` the weights w_ij. The sum
         comes first: theta is rounded once per round.
         """
-        chunk_size = min(len(theta), _get_chunk_size(theta))
-        update_buffer, zeros = theta.new_zeros(2, chunk_size)  # one allocation for both
-        for chunk in list_chunks(theta):
+        chunk_size = _GPU_CHUNK if theta.is_cuda else _CPU_CHUNK
+        update_buffer, zeros = theta.new_zeros(2, min(len(theta), chunk_size))  # one allocation for both
+        for start in range(0, len(theta), chunk_size):
+            chunk = slice(start, start + chunk_size)
             theta_chunk = theta[chunk]
             numel = len(theta_chunk)
             update = update_buffer[:numel].zero_()
@@ -105,36 +94,6 @@ def _round_to_fixed_point(row: Matrix, position: int) -> Matrix:
     weights[position] = 0.0
     weights[position] = 1.0 - weights.sum()
     return weights
-
-
-def derive_packet_seed(options: GossipOptions, round_: int, sender: int, suffix: str = "") -> int:
-    """Returns the seed for the stochastic rounding of a packet; ``suffix`` separates those of one round."""
-    return derive_seed(options.run_seed, round_, sender, options.key + suffix, "gossip")
-
-
-def encode_change(
-    x: torch.Tensor,
-    reference: torch.Tensor,
-    codec: Codec,
-    options: GossipOptions,
-    *,
-    round_: int,
-    sender: int,
-    suffix: str = "",
-    out: Packet | None,
-) -> Packet:
-    """Encodes x - reference and adds the decoded packet to ``reference``, in place.
-
-    The packet reuses the memory of ``out`` if it fits. ``suffix`` separates the seeds of several packets of
-    one sender and round.
-    """
-    if out is not None and (out.codec != codec or out.shape != tuple(x.shape)):
-        out = None
-    seed = derive_packet_seed(options, round_, sender, suffix)
-    packet = encode_difference(x, reference, codec, seed=seed, nonfinite=options.nonfinite, out=out)
-    packet.round = round_
-    packet.sender = sender
-    return packet
 
 
 def choose_initial_copy(theta: torch.Tensor, reference: torch.Tensor | None = None) -> torch.Tensor:

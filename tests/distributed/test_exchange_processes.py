@@ -21,9 +21,7 @@ from dance import topology
 from dance.codecs.arrays import KINDS
 from dance.distributed.exchange import Expected, Message, ProcessGroupExchange, SimulatedExchange
 from dance.gossip import GossipOptions
-from dance.gossip.hub import HubNode, HubRelay
 from dance.gossip.node import GossipNode
-from dance.gossip.step_size import AGREE_EVERY
 
 pytestmark = pytest.mark.processes
 
@@ -316,76 +314,6 @@ def test_simulated_gossip_equals_real_gossip_to_the_bit() -> None:
     for node in nodes:
         assert real[node.position][0] == node.theta.numpy().tobytes()
         assert real[node.position][1] == [row for row in rows if row[0] == node.position]
-
-
-def _hub_nodes(count: int) -> tuple[list[HubNode], HubRelay]:
-    options, zero = GossipOptions(codec="sign", run_seed=5), torch.zeros(NUMEL)
-    nodes = [HubNode(_input(k), k, options, reference=zero) for k in range(1, count)]
-    return nodes, HubRelay(zero, 0, count - 1, options)
-
-
-def _hub_round(
-    exchange: ProcessGroupExchange | SimulatedExchange, nodes: list[HubNode], relay: HubRelay, number: int
-) -> None:
-    """One round of those of ``nodes`` and the relay that live here, as an algorithm would do it."""
-    here = [node for node in nodes if node.node in exchange.nodes]
-    for node in here:
-        noise = np.random.default_rng((number, node.node)).standard_normal(NUMEL).astype(np.float32)
-        node.theta.add_(torch.from_numpy(noise) * 0.01)
-        if number == 5:
-            node.codec = "int8"
-    shape: Any = {"kind": "gossip", "shape": (NUMEL,), "round": number}
-    up = [Message(source=node.node, target=0, kind="gossip", packet=node.encode()) for node in here]
-    expected = [Expected(source=node.node, target=0, **shape) for node in nodes if 0 in exchange.nodes]
-    inbox = exchange.deliver(up, expected)
-    down = []
-    if 0 in exchange.nodes:
-        relay.receive([message.packet for message in inbox])
-        packet = relay.encode()
-        down = [Message(source=0, target=node.node, kind="gossip", packet=packet) for node in nodes]
-    for message in exchange.deliver(down, [Expected(source=0, target=node.node, **shape) for node in here]):
-        next(node for node in here if node.node == message.target).receive(message.packet)
-    if number == 3 and 2 in exchange.nodes:
-        nodes[1].alarm = True  # as if its guard had fired, at one node only
-    if relay_round_ends(number) and exchange.any(any(node.alarm for node in here)):
-        for node in here:
-            node.halve()
-
-
-def relay_round_ends(number: int) -> bool:
-    return (number + 1) % AGREE_EVERY == 0
-
-
-def _hub_process(rank: int, rounds: int) -> tuple[Any, ...]:
-    exchange = ProcessGroupExchange()
-    nodes, relay = _hub_nodes(4)
-    for number in range(rounds):
-        _hub_round(exchange, nodes, relay, number)
-    counted = exchange.counts.state_dict()["rows"]
-    if rank == 0:
-        return relay.mean.numpy().tobytes(), relay.relayed.numpy().tobytes(), None, counted
-    node = nodes[rank - 1]
-    return node.theta.numpy().tobytes(), node.relayed.numpy().tobytes(), node.step_size, counted
-
-
-def test_a_simulated_hub_equals_a_real_one_to_the_bit_and_halves_with_it() -> None:
-    rounds = 12
-    real = run_ranks(_hub_process, 4, rounds)
-    torch_threads = torch.get_num_threads()
-    torch.set_num_threads(1)
-    try:
-        exchange = SimulatedExchange(4)
-        nodes, relay = _hub_nodes(4)
-        for number in range(rounds):
-            _hub_round(exchange, nodes, relay, number)
-    finally:
-        torch.set_num_threads(torch_threads)
-    rows = exchange.counts.state_dict()["rows"]
-    mine = [[row for row in rows if row[0] == node] for node in range(4)]
-    assert real[0] == (relay.mean.numpy().tobytes(), relay.relayed.numpy().tobytes(), None, mine[0])
-    for node in nodes:
-        theta, relayed = node.theta.numpy().tobytes(), node.relayed.numpy().tobytes()
-        assert real[node.node] == (theta, relayed, 0.45, mine[node.node])
 
 
 class _OnDevice:

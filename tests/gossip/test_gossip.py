@@ -1,4 +1,4 @@
-"""Gossip nodes, hub and guard: exact averaging, heterogeneous data, resuming, and what is refused."""
+"""Gossip nodes and their guard: exact averaging, heterogeneous data, resuming, and what is refused."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ import torch
 import dance
 from dance import topology
 from dance.gossip import GossipOptions, theory_step_size
-from dance.gossip.hub import HubNode, HubRelay
 from dance.gossip.node import GossipNode
 from dance.gossip.step_size import AGREE_EVERY, default_step_size
 from dance.topology import Topology
@@ -49,7 +48,7 @@ def gossip(nodes: Sequence[GossipNode]) -> None:
         node.receive({peer: sent[peer][k] for peer in node.peers})
 
 
-def agree(nodes: Sequence[GossipNode | HubNode]) -> bool:
+def agree(nodes: Sequence[GossipNode]) -> bool:
     """What an exchange's `any` is for: all halve if one asks for it."""
     asked = any(node.alarm for node in nodes)
     for node in nodes if asked else ():
@@ -68,19 +67,6 @@ def assert_equal_state(one: Any, other: Any) -> None:
             assert value == second[key], key
 
 
-def hub(thetas: Sequence[torch.Tensor], **options: Any) -> tuple[list[HubNode], HubRelay]:
-    zero, chosen = torch.zeros_like(thetas[0]), GossipOptions(**options)
-    nodes = [HubNode(theta, k + 1, chosen, reference=zero) for k, theta in enumerate(thetas)]
-    return nodes, HubRelay(zero, 0, len(nodes), chosen)
-
-
-def through(nodes: Sequence[HubNode], relay: HubRelay) -> None:
-    relay.receive([node.encode() for node in nodes])
-    packet = relay.encode()
-    for node in nodes:
-        node.receive(packet)
-
-
 def test_without_compression_a_step_of_one_is_the_mixing_matrix() -> None:
     for graph in (topology.ring(5), topology.star(4), topology.complete(6), topology.erdos_renyi(7, 0.5)):
         thetas = vectors(graph.num_nodes)
@@ -95,14 +81,6 @@ def test_without_compression_a_step_of_one_is_the_mixing_matrix() -> None:
         gossip(nodes)
     for theta in thetas:
         np.testing.assert_allclose(theta.numpy(), mean.numpy(), atol=1e-6)
-
-
-def test_the_hub_without_compression_takes_the_mean() -> None:
-    thetas = vectors(5)
-    mean = torch.stack(thetas).double().mean(0).numpy()
-    through(*hub(thetas, codec="none", step_size=1.0))
-    for theta in thetas:
-        np.testing.assert_allclose(theta.numpy(), mean, atol=1e-6)
 
 
 def test_packets_have_seeds_rounds_and_senders_of_their_own() -> None:
@@ -157,73 +135,6 @@ def test_heterogeneous_quadratics_reach_the_mean_and_local_steps_do_not(text: st
     assert {node.step_size for node in nodes} == {default_step_size(text, nodes[0].topology)}
 
 
-@pytest.mark.parametrize("text", ["none", "int8", "sign", "topk:ratio=0.1"])
-def test_the_hub_agrees_and_all_hold_the_same_relayed_copy(text: str) -> None:
-    thetas = vectors(6)
-    x = torch.stack(thetas).double()
-    start = float(((x - x.mean(0)) ** 2).sum())
-    nodes, relay = hub(thetas, codec=text, guard=False)  # stable by itself
-    moved = torch.zeros(NUMEL, dtype=torch.float64)
-    for _ in range(300):
-        through(nodes, relay)
-        copies = torch.stack([node.reference for node in nodes]).double()
-        moved += nodes[0].step_size * (relay.relayed.double() - copies.mean(0))
-        for k, node in enumerate(nodes):
-            assert torch.equal(node.relayed, relay.relayed)
-            assert torch.equal(node.reference, relay.copies.vectors[k])
-    y = torch.stack(thetas).double()
-    assert float(((y - y.mean(0)) ** 2).sum()) < 1e-3 * start
-    # The mean moves by step * (m_hat - m) a round and by nothing else.
-    drift = float((y.mean(0) - x.mean(0) - moved).norm() / x.norm(dim=1).mean())
-    assert drift <= 1e-6
-
-
-@pytest.mark.slow
-def test_signs_agree_through_a_hub_at_their_step_and_end_on_a_limit_cycle_at_smaller_ones() -> None:
-    def apart(step_size: float | str, number: int) -> float:
-        """What is left of the nodes' distance to their mean, of their size, after 400 gossips."""
-        thetas = vectors(number)
-        nodes, relay = hub(thetas, codec="sign", step_size=step_size, guard=False)
-        size = float(torch.stack(thetas).norm(dim=1).mean())
-        for _ in range(400):
-            through(nodes, relay)
-        x = torch.stack(thetas).double()
-        return float((x - x.mean(0)).norm()) / size
-
-    for number in (3, 4, 8, 16):
-        assert max(apart(step_size, number) for step_size in ("auto", 0.9)) < 1e-6
-        assert min(apart(step_size, number) for step_size in (0.5, 0.7)) > 1e-2
-
-
-@pytest.mark.parametrize(
-    ("text", "step_size"), [("none", "auto"), ("int8", "auto"), ("sign", 0.5), ("sign", "auto")]
-)
-@pytest.mark.slow
-def test_the_mean_through_a_hub_does_not_drift_with_the_rounds(text: str, step_size: float | str) -> None:
-    """The relay sends what it has exactly, so all that could move the mean is rounding.
-
-    With signs at their own step all nodes come to hold the same bits and then round alike, so that the mean
-    goes as one theta does. For certain that is at most half a last bit (2^-24) a round; seen, 1.2e-6 in 1,000
-    rounds and in proportion to them, below what as many independent roundings of that size come to.
-    """
-    thetas = vectors(6)
-    x = torch.stack(thetas).double()
-    nodes, relay = hub(thetas, codec=text, step_size=step_size)
-    relay.codec = dance.codec("none")
-    drifts = []
-    for number in range(1, 1001):
-        through(nodes, relay)
-        if number in (100, 1000):
-            mean = torch.stack(thetas).double().mean(0)
-            drifts.append(float((mean - x.mean(0)).norm() / x.norm(dim=1).mean()))
-    if (text, step_size) == ("sign", "auto"):
-        assert drifts[1] <= 1000**0.5 * 2**-24
-    else:
-        assert drifts[1] <= 1e-6
-        assert drifts[1] <= 5 * drifts[0], "theta's own rounding wanders: ten times the rounds, sqrt(10)"
-    assert not agree(nodes), "no guard fired"
-
-
 GRAPHS = [
     topology.ring(4),
     topology.star(4),
@@ -268,74 +179,36 @@ def test_a_resumed_run_has_the_bits_of_an_uninterrupted_one(graph: Topology, opt
         assert any(rows for name, rows in node.state_dict().items() if name.endswith(".rows"))
 
 
-def test_a_resumed_hub_has_the_bits_of_an_uninterrupted_one() -> None:
-    thetas = vectors(3)
-    nodes, relay = hub(thetas, codec="sign")
-    for node in nodes:
-        node.halve()
-    for _ in range(5):
-        through(nodes, relay)
-    again, relay_again = hub([theta.clone() for theta in thetas], codec="int8")
-    for node, other in zip(again, nodes, strict=True):
-        node.load_state_dict(other.state_dict())
-    relay_again.load_state_dict(relay.state_dict())
-    for _ in range(5):
-        through(nodes, relay)
-        through(again, relay_again)
-    for node, other in zip(again, nodes, strict=True):
-        assert torch.equal(node.theta, other.theta)
-        assert_equal_state(node, other)
-        assert node.step_size == 0.475
-    assert_equal_state(relay, relay_again)
-
-
 def test_a_state_that_is_loaded_ends_a_half_done_round() -> None:
     nodes = nodes_on(topology.ring(3), vectors(3), codec="sign")
     state = nodes[0].state_dict()
     nodes[0].encode()
     nodes[0].load_state_dict(state)
     nodes[0].encode()
-    hubs, relay = hub(vectors(2), codec="sign")
-    before, relay_before = hubs[0].state_dict(), relay.state_dict()
-    packets = [node.encode() for node in hubs]
-    relay.receive(packets)
-    hubs[0].load_state_dict(before)
-    relay.load_state_dict(relay_before)
-    relay.receive([hubs[0].encode(), packets[1]])
-    relay.encode()
 
 
-@pytest.mark.parametrize("kind", ["ring", "matchings", "hub"])
+@pytest.mark.parametrize("kind", ["ring", "matchings"])
 def test_a_nonfinite_theta_is_refused_with_nothing_changed(kind: str) -> None:
     """What goes on after the input is mended must be what would have been without the accident."""
     graph = topology.one_peer_exponential(4) if kind == "matchings" else topology.ring(4)
     runs: list[tuple[Any, Any]] = []
     for _ in range(2):
         thetas = vectors(4)
-        if kind == "hub":
-            runs.append(hub(thetas, codec="sign"))
-        else:
-            runs.append((nodes_on(graph, thetas, codec="sign"), None))
-
-    def round_(nodes: Any, relay: Any) -> None:
-        if relay is None:
-            gossip(nodes)
-        else:
-            through(nodes, relay)
+        runs.append(nodes_on(graph, thetas, codec="sign"))
 
     for number in range(6):
         if number == 3:
-            node = runs[1][0][2]
+            node = runs[1][2]
             kept = node.theta[700:702].clone()
             node.theta[700], node.theta[701] = torch.inf, torch.nan
-            name = f"element 700 of node {3 if kind == 'hub' else 2} is inf"
+            name = "element 700 of node 2 is inf"
             with pytest.raises(dance.NonFiniteError, match=name) as error:
                 node.encode()
             assert error.value.index == 700
             node.theta[700:702] = kept
-        for nodes, relay in runs:
-            round_(nodes, relay)
-    for one, other in zip(runs[0][0], runs[1][0], strict=True):
+        for nodes in runs:
+            gossip(nodes)
+    for one, other in zip(*runs, strict=True):
         assert torch.equal(one.theta, other.theta)
         assert_equal_state(one, other)
 
@@ -393,22 +266,14 @@ def test_the_guard_fires_on_top_10_percent_with_step_one(caplog: pytest.LogCaptu
     assert ends[True] < 1e-3 < 1e3 < ends[False]
 
 
-@pytest.mark.parametrize("kind", ["graph", "hub"])
-def test_a_guard_only_raises_the_alarm_and_halving_together_keeps_the_mean(kind: str) -> None:
+def test_a_guard_only_raises_the_alarm_and_halving_together_keeps_the_mean() -> None:
     thetas = vectors(8, 2000)
     mean = torch.stack(thetas).double().mean(0)
     options: dict[str, Any] = {"codec": "topk:ratio=0.1", "step_size": 1.0}
     nodes: list[Any] = nodes_on(topology.ring(8), thetas, **options)
-    relay = None
-    if kind == "hub":
-        nodes, relay = hub(thetas, **options)
-        relay.codec = dance.codec("none")
     agreed = False
     for number in range(1, 501):
-        if relay is not None:
-            through(nodes, relay)
-        else:
-            gossip(nodes)
+        gossip(nodes)
         assert agreed or {node.step_size for node in nodes} == {1.0}, "a guard never halves alone"
         if number % AGREE_EVERY == 0:
             agreed |= agree(nodes)
@@ -421,9 +286,8 @@ def test_a_guard_only_raises_the_alarm_and_halving_together_keeps_the_mean(kind:
 
 def test_halvings_outlast_a_change_of_codec() -> None:
     node = nodes_on(topology.ring(8), vectors(8), codec="sign")[0]
-    (hub_node, *_), _ = hub(vectors(2), codec="sign")
     fixed = nodes_on(topology.ring(8), vectors(8), codec="sign", step_size=0.3)[0]
-    cases: list[tuple[Any, float, float]] = [(node, 0.5, 0.9), (hub_node, 0.95, 0.9), (fixed, 0.3, 0.3)]
+    cases: list[tuple[Any, float, float]] = [(node, 0.5, 0.9), (fixed, 0.3, 0.3)]
     for each, before, after in cases:
         each.halve()
         each.halve()
@@ -448,9 +312,6 @@ def test_automatic_step_sizes() -> None:
             "topk:ratio=0.01": 0.03,
         }
     )
-    assert default_step_size("topk:ratio=1.0") == pytest.approx(0.9)
-    assert default_step_size("sign") == 0.95
-    assert default_step_size("topk:ratio=0.1") == pytest.approx(0.3 * 4 / 9)
     assert default_step_size("none", topology.complete(8)) == 1.0
     assert default_step_size("topk:ratio=0.1", topology.complete(8)) == pytest.approx(0.3 * (16 / 21) ** 2)
     # Theory's is proved but 170 to 850 times too small.
@@ -470,8 +331,6 @@ def test_refusals() -> None:
         (lambda: GossipNode(theta.double(), ring, 0), "got torch.float64"),
         (lambda: GossipNode(theta.view(2, 5), ring, 0), r"of shape \(2, 5\)"),
         (lambda: GossipNode(theta.to("meta"), ring, 0), "on the CPU, got one on meta; move it first"),
-        (lambda: HubNode(theta.to("meta"), 1), "on the CPU, got one on meta"),
-        (lambda: HubRelay(theta.to("meta"), 0, 2), "on the CPU, got one on meta"),
         (lambda: GossipNode(theta, ring, 3), r"expected a position in \[0, 3\), got 3"),
         (lambda: GossipNode(theta, ring, 0, reference=torch.zeros(9)), r"got \(9,\)"),
         (lambda: GossipNode(theta, ring, 0, ids=(1, 2)), "expected 3 ids"),
@@ -481,9 +340,6 @@ def test_refusals() -> None:
         ),
         (lambda: GossipOptions(step_size=1.5), r"in \(0, 1\] or 'auto', got 1.5"),
         (lambda: GossipOptions(step_size="big"), "got 'big'"),
-        (lambda: HubRelay(theta, 0, 0), "at least 1 node at the hub, got 0"),
-        (lambda: HubRelay(theta, 0, 2).receive([]), "packets of 2 nodes, got 0"),
-        (lambda: HubRelay(theta, 0, 2).encode(), "call receive before encode"),
     ]
     for make, message in cases:
         with pytest.raises(ValueError, match=message):
@@ -507,7 +363,3 @@ def test_refusals() -> None:
     other = GossipNode(torch.zeros(11), ring, 0)
     with pytest.raises(ValueError, match=r"has no sent.0 of \(11,\)"):
         other.load_state_dict(node.state_dict())
-    with pytest.raises(ValueError, match=r"has no reference of \(11,\)"):
-        HubNode(torch.zeros(11), 1).load_state_dict(HubNode(theta, 1).state_dict())
-    with pytest.raises(ValueError, match=r"has no received.2 of \(10,\)"):
-        HubRelay(theta, 0, 3).load_state_dict(HubRelay(theta, 0, 2).state_dict())
