@@ -23,11 +23,11 @@ The modules, in order:
 
     ddp/              the run, which averages when the backward pass ends, as DDP does
     attachment        this package's `attach`, which builds that run with other defaults than `dance.attach`
+    loop              that run's lockstep, which takes a node in and out, and waits for a quorum
     watched           a GAN's lockstep, which averages when a `gradient_watch` sees the script read a gradient
     migration         the states of earlier releases
-    loop              takes a node into the run and out of it, and waits for a quorum
     lockstep          the rounds of a step, for one or several groups of parameters
-    averager          triggers a group's `GradientMean`, which `compression` sends in a round
+    mean              a group's `GradientMean`, which `compression` sends in a round
     memory            bounds the rate by the free memory of the GPU
     nonfinite         carries NaN and infinity through an uncompressed sum
     rounds            a round over the network, or from an outcome

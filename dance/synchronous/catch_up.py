@@ -14,7 +14,7 @@ import math
 import threading
 import time
 import uuid
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from contextlib import suppress
 from typing import TypedDict, cast
 
@@ -235,9 +235,6 @@ class Feeder:
     def forget(self, node: int) -> None:
         self._replace_feed(node, None)
 
-    def take_charge(self) -> None:
-        self.is_in_charge = True
-
     def resign(self) -> None:
         self.is_in_charge = False
         for node in self._feeds:
@@ -324,18 +321,12 @@ def catch_up(members: Members, state: TrainingState) -> Tail | None:
         if feeder is None:
             return None
         try:
-            return _follow_feed(
-                members, Pipe(notes, name, _make_liveness_check(members, feeder)), feeder, state
-            )
+            return _follow_feed(members, notes, name, feeder, state)
         except PeerError as error:
             _LOG.warning(
                 "dance: node %d could not copy the state of node %d: %s", members.node, feeder, error
             )
     return None
-
-
-def _make_liveness_check(members: Members, node: int) -> Callable[[], bool]:
-    return lambda: node in members.training()
 
 
 def _ask_for_feed(members: Members, notes: Notes, name: str) -> int | None:
@@ -352,14 +343,15 @@ def _ask_for_feed(members: Members, notes: Notes, name: str) -> int | None:
     return None
 
 
-def _follow_feed(members: Members, pipe: Pipe, feeder: int, state: TrainingState) -> Tail | None:
+def _follow_feed(members: Members, notes: Notes, name: str, feeder: int, state: TrainingState) -> Tail | None:
+    pipe = Pipe(notes, name, lambda: feeder in members.training())
     node = members.node
     most_nbytes = state.bound_nbytes() + _MAX_OVERHEAD_NBYTES
     start_s = time.monotonic()
     reported_s = start_s
     received_nbytes = 0
 
-    def report(nbytes: int, _message_nbytes: int) -> None:
+    def report(nbytes: int) -> None:
         nonlocal reported_s
         if time.monotonic() >= reported_s + _REPORT_S:
             reported_s = time.monotonic()

@@ -84,10 +84,10 @@ def sample_gradients(params: Mapping[str, Tensor]) -> dict[str, Tensor]:
     return {name: take_sample(param.grad).clone() for name, param in params.items() if param.grad is not None}
 
 
-def describe_step(state: TrainingState, index: int, means: Mapping[str, Tensor]) -> StepEntry | None:
+def describe_step(state: TrainingState, index: int, samples: Mapping[str, Tensor]) -> StepEntry | None:
     """Returns the entry of the optimizer that is about to step; None if a `GradScaler` makes it skip.
 
-    ``means`` are the samples of the gradients as the rounds have left them.
+    ``samples`` are those of the gradients as the rounds have left them.
     """
     optimizer = state.optimizers[index]
     if getattr(optimizer, "found_inf", False):
@@ -95,10 +95,10 @@ def describe_step(state: TrainingState, index: int, means: Mapping[str, Tensor])
     grad_scale = getattr(optimizer, "grad_scale", None)  # a fused step unscales the gradients itself
     own_ids = set(map(id, list_params(optimizer)))
     factors = {}
-    for group, averager in state.averagers.items():
-        params = {name: param for name, param in averager.averaged_params.items() if id(param) in own_ids}
+    for group, mean in state.means.items():
+        params = {name: param for name, param in mean.averaged_params.items() if id(param) in own_ids}
         if params:
-            factor = _find_factor(params, means)
+            factor = _find_factor(params, samples)
             factors[group] = factor if grad_scale is None else factor / float(grad_scale)
     return StepEntry(optimizer=index, settings=_read_settings(optimizer), factors=factors)
 
@@ -174,17 +174,17 @@ def _replay_entry(state: TrainingState, entry: Entry) -> None:
 
 
 def _replay_round(state: TrainingState, entry: RoundEntry) -> None:
-    averager = state.averagers[entry["group"]]
+    mean = state.means[entry["group"]]
     round_ = RecordedRound(entry["number"], entry["outcome"])
-    for param in averager.params.values():
+    for param in mean.params.values():
         param.grad = None
-    averager.mean.follow_loss_scale(entry["loss_scale"])
-    averager.average([None] * len(averager.params), 0.0, round_)
+    mean.follow_loss_scale(entry["loss_scale"])
+    mean.average([None] * len(mean.params), 0.0, round_)
     state.look_ahead.note_pass(round_.bits)
 
 
 def _replay_late(state: TrainingState, entry: LateEntry) -> None:
-    late = state.averagers[entry["late_group"]].mean.take_late()
+    late = state.means[entry["late_group"]].take_late()
     if late is not None and entry["outcome"] is not None:
         round_ = RecordedRound(state.rounds, entry["outcome"])
         round_.send(late.request)
@@ -196,7 +196,7 @@ def _replay_step(state: TrainingState, entry: StepEntry) -> None:
     _write_settings(optimizer, entry["settings"])
     own_params = set(list_params(optimizer))
     for name, factor in entry["factors"].items():
-        params = own_params.intersection(state.averagers[name].params.values())
+        params = own_params.intersection(state.means[name].params.values())
         grads = [param.grad for param in params if param.grad is not None]
         if grads and factor != 1.0:
             torch._foreach_mul_(grads, factor)

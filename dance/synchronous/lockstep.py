@@ -7,10 +7,9 @@ a step it calls `average` for each group of gradients.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TypedDict
+from typing import NotRequired, TypedDict
 
 import torch
 from torch import Tensor
@@ -21,12 +20,11 @@ from dance.distributed.recovery import Recovery
 from dance.lowrank.discards import DiscardSnapshot
 from dance.plan import direct_nbytes
 from dance.step_hooks import register_inner_pre_hook
-from dance.synchronous.averager import GradientAverager
 from dance.synchronous.catch_up import Tail
 from dance.synchronous.compression import LateMessage
 from dance.synchronous.journal import LateEntry, RoundEntry, describe_step, sample_gradients
 from dance.synchronous.riders import find_deviants, make_fingerprint_table
-from dance.synchronous.rounds import Round, make_table, read_table
+from dance.synchronous.rounds import Round
 from dance.synchronous.team import Team
 from dance.synchronous.training_state import MethodSnapshot, TrainingState, describe_rates, list_params
 
@@ -38,48 +36,27 @@ _MAX_DEVIATIONS = 3  # checks in a row that find different weights
 _Arguments = tuple[tuple[object, ...], dict[str, object]]
 
 
-class _OptionalEntries(TypedDict, total=False):
-    discards: dict[str, DiscardSnapshot]  # by group
-
-
-class LockstepState(_OptionalEntries):
+class LockstepState(TypedDict):
     """The state of one rank, without its networks and optimizers."""
 
     method: MethodSnapshot
     residuals: dict[str, Tensor]
-
-
-@dataclass(frozen=True, kw_only=True)
-class Contribution:
-    """What a node brings to a round besides its gradients.
-
-    Attributes:
-        weight: Its share in the mean, relative to those of the others.
-        row: Numbers that it tells the other nodes; all nodes have equally many.
-    """
-
-    weight: float
-    row: Sequence[float] = ()
+    discards: NotRequired[dict[str, DiscardSnapshot]]  # by group
 
 
 class Lockstep:
     """Averages gradients and buffers, and keeps the journal for nodes that catch up.
 
     Attributes:
-        rows: Those of the contributions to the last round of gradients, by node; none at a dropped node.
         in_step: Whether gradients are averaged now.
-        step_nodes: The nodes whose gradients this step has used so far; none at a dropped node.
     """
 
     def __init__(self, state: TrainingState) -> None:
         self.state = state
         self._weight = 1.0  # the latest, by which the riders are averaged too
-        self.rows: dict[int, list[float]] = {}
         self.in_step = False
-        self.step_nodes: tuple[int, ...] = ()
         self._team: Team | None = None
-        self._means = {name: averager.mean for name, averager in state.averagers.items()}
-        for mean in self._means.values():
+        for mean in self.state.means.values():
             mean.watch(state.model, mean.params, state.optimizers)
             mean.discards.hook_parameters()
         self._averaged_groups: set[str] = set()  # in this step
@@ -106,15 +83,11 @@ class Lockstep:
             recovery.attach(self._team)
         self._team.load_arrived()
 
-    def keep_buffers_equal(self) -> None:
-        """Averages the buffers that change in every round of gradients, and not only in every tenth step."""
-        self.state.changing.keep(set(self.state.list_names()) - self.state.params.keys())
-
     def meet(self) -> None:
         """Lets nodes leave and join. ``state.step`` moves on if this node has been away."""
         self.team.meet()
         if self.team.arrived is not None:
-            for mean in self._means.values():
+            for mean in self.state.means.values():
                 mean.trust_residuals()
 
     def begin_step(self) -> None:
@@ -122,14 +95,7 @@ class Lockstep:
         self.in_step = True
 
     def end_step(self) -> None:
-        self.state.steps_by_node.update(self.step_nodes)
-        self.cancel_step()
-
-    def cancel_step(self) -> None:
-        """Ends the step without counting it."""
         self.in_step = False
-        self.step_nodes = ()
-        self.rows = {}
         self._averaged_groups.clear()
         self._samples = {}
 
@@ -211,37 +177,44 @@ class Lockstep:
         _LOG.warning("dance: %s. They now take the state of another rank", cause)
         self.team.request_repair(is_deviant=is_deviant)
 
-    def average(self, name: str, grads: Sequence[Tensor | None], contribution: Contribution) -> Round | None:
-        """Gives the parameters of a group the mean of ``grads``. Returns None at a dropped node."""
+    def average(
+        self,
+        name: str,
+        grads: Sequence[Tensor | None],
+        weight: float,
+        add_cargo: Callable[[Round], None] = lambda _: None,
+    ) -> Round | None:
+        """Gives the parameters of a group the mean of ``grads``, of which this node has the share ``weight``.
+
+        Returns the last round that this has taken, or None at a dropped node.
+        """
         state = self.state
-        averager = state.averagers[name]
-        self._weight = contribution.weight
+        mean = state.means[name]
+        self._weight = weight
         self.team.finish_late()
-        averager.mean.begin_pass()
-        averager.mean.follow_loss_scale(state.read_loss_scale())
+        mean.begin_pass()
+        mean.follow_loss_scale(state.read_loss_scale())
         is_routine = name not in self._averaged_groups
         self._averaged_groups.add(name)
+
+        def send(round_: Round) -> None:
+            add_cargo(round_)
+            mean.average(grads, weight, round_)
+
         while True:
-            send = partial(self._send_gradients, averager, grads, contribution)
             round_ = self._run(
                 f"the gradients of {name}", send, shares=self._are_riders_due(), is_routine=is_routine
             )
             if round_ is None:
-                self.rows = {}
                 return None
             self._record(name, round_)
-            if late := averager.mean.take_late():
+            if late := mean.take_late():
                 label = f"the late gradients of {name} in step {state.step}"
                 self.team.start_late(label, late.request, partial(self._end_late, name, late))
-            if averager.is_complete:
-                break
-            grads = [
-                param.grad if param_name in averager.used_names else None
-                for param_name, param in averager.params.items()
-            ]
-        averager.mean.end_rounds(averager.used_names, round_)
-        self.step_nodes = round_.nodes
-        return round_
+            if mean.is_complete:
+                mean.end_pass(mean.used_names, round_.bits)
+                return round_
+            grads = [param.grad if key in mean.used_names else None for key, param in mean.params.items()]
 
     def _are_riders_due(self) -> bool:
         """A step that only accumulates has no round, so the riders take the next one."""
@@ -251,31 +224,15 @@ class Lockstep:
         is_due = state.step < SHARE_EVERY or state.step // SHARE_EVERY != state.shared_step // SHARE_EVERY
         return is_due and state.shared_step != state.step
 
-    def _send_gradients(
-        self,
-        averager: GradientAverager,
-        grads: Sequence[Tensor | None],
-        contribution: Contribution,
-        round_: Round,
-    ) -> None:
-        if not contribution.row:
-            averager.average(grads, contribution.weight, round_)
-            return
-        row = torch.tensor(contribution.row, dtype=torch.float64, device="cpu")
-        table = make_table(row, round_.nodes.index(self.team.node), len(round_.nodes))
-        round_.carry("rows", table)
-        averager.average(grads, contribution.weight, round_)
-        self.rows = dict(zip(round_.nodes, read_table(table, len(round_.nodes)).tolist(), strict=True))
-
     def _record(self, name: str, round_: Round) -> None:
-        averager = self.state.averagers[name]
-        params = averager.averaged_params
+        mean = self.state.means[name]
+        params = mean.averaged_params
         nbytes = sum(param.nbytes for param in params.values())
         self.team.traffic.raw_bytes += direct_nbytes("all_reduce", nbytes, len(round_.nodes))
         feeder = self.team.feeder
         if feeder is not None and feeder.is_recording:
             entry = RoundEntry(
-                group=name, number=round_.number, loss_scale=averager.mean.loss_scale, outcome=round_.outcome
+                group=name, number=round_.number, loss_scale=mean.loss_scale, outcome=round_.outcome
             )
             feeder.record(entry)
             self._samples |= sample_gradients(params)
@@ -330,7 +287,7 @@ class Lockstep:
             self._team.finish_late()
         method = self.state.snapshot_method()  # first, since it deducts late messages from the residuals
         snapshot = LockstepState(method=method, residuals={})
-        for group, mean in self._means.items():
+        for group, mean in self.state.means.items():
             own = mean.save_own()
             for name, residual in own["residuals"]["residuals"].items():
                 snapshot["residuals"][str(name)] = residual.view(mean.shapes[str(name)])
@@ -341,18 +298,14 @@ class Lockstep:
     def load_state_dict(self, snapshot: LockstepState) -> None:
         self.state.load_method(snapshot["method"])
         discards = snapshot.get("discards", {})
-        for group, mean in self._means.items():
+        for group, mean in self.state.means.items():
             mean.load_own({"discards": (discards[group],)} if group in discards else {})
             mean.load_residuals(snapshot["residuals"])
-
-    def describe_codecs(self) -> Mapping[str, str]:
-        """Returns the present codec of each group."""
-        return {group: mean.describe() for group, mean in self._means.items()}
 
     def close(self) -> None:
         """Removes the hooks."""
         self.end_step()
-        for mean in self._means.values():
+        for mean in self.state.means.values():
             mean.close()
         for handle in self._handles:
             handle.remove()

@@ -1,4 +1,4 @@
-"""`Loop`: takes one node through the steps of a run, from its entry to its end."""
+"""`Loop`: the lockstep of a machine's delegate, which takes its node into a run and out of it."""
 
 from __future__ import annotations
 
@@ -10,19 +10,20 @@ import sys
 import time
 import traceback
 import warnings
-from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 
 from torch.optim import Optimizer
 
 from dance.distributed.groups.connections import link_stats
+from dance.distributed.groups.model_tensors import digest
 from dance.distributed.members import Members
 from dance.distributed.recovery import AbortError, Recovery
 from dance.lowrank.settings import LowRankCodec, may_be_late
 from dance.synchronous.catch_up import catch_up
-from dance.synchronous.lockstep import Lockstep, LockstepState
+from dance.synchronous.lockstep import Lockstep
 from dance.synchronous.state_transfer import describe_unsendable
+from dance.synchronous.training_state import Snapshot, TrainingState
 
 _LOG = logging.getLogger("dance.synchronous")
 _REGROUP_S = 600.0  # for nodes to start, and for a store to be restarted
@@ -44,87 +45,97 @@ class Quorum:
             )
 
 
-class Loop:
-    """Drives a ``lockstep`` among ``members``, and closes both when the script ends.
+class Loop(Lockstep):
+    """With ``equal_buffers`` the buffers that change travel in every round, and else in every tenth step."""
 
-    Attributes:
-        has_started: Whether the script has reached its first step.
-    """
-
-    def __init__(self, lockstep: Lockstep, members: Members, quorum: Quorum) -> None:
-        self.lockstep = lockstep
-        self.members = members
-        self.has_started = False
-        self._state = lockstep.state
+    def __init__(
+        self, state: TrainingState, members: Members, quorum: Quorum, *, equal_buffers: bool
+    ) -> None:
+        super().__init__(state)
+        if equal_buffers:
+            state.changing.kept_names = set(state.list_names()) - state.params.keys()
+        self._members = members
         self._quorum = quorum
+        self._has_started = False
         self._is_closed = False
         self._has_checked_scaler = False
-        self._handles = [each.register_step_pre_hook(self._check_scaler) for each in self._state.optimizers]
-        atexit.register(self._close_at_exit)
+        self._replaced: Snapshot | None = None  # by `join`
+        self._joined_digests: list[int] = []
+        atexit.register(self._leave_at_exit)
 
-    @property
-    def nodes(self) -> tuple[int, ...]:
-        return self.lockstep.team.nodes
-
-    def connect(self) -> None:
-        """Enters the run. The script may load a checkpoint until the first `meet`."""
-        recovery = Recovery(
-            self.members, "attach", self._describe_settings(), wait_s=_REGROUP_S, report=_LOG.warning
-        )
-        tail = catch_up(self.members, self._state)
+    def join(self) -> None:
+        """Takes the weights of the others. The script may load a checkpoint until the first `assemble`."""
+        settings = self._describe_settings()
+        recovery = Recovery(self._members, "attach", settings, wait_s=_REGROUP_S, report=_LOG.warning)
+        tail = catch_up(self._members, self.state)
         recovery.enter()
-        self.lockstep.connect(recovery, tail=tail)
+        self.connect(recovery, tail=tail)
+        self._replaced = self.team.equalize()
+        if self._replaced is not None:
+            self._joined_digests = self._compute_digests()
 
-    def meet(self, total: float) -> None:
-        """Lets nodes leave and join, between two steps. Below ``total`` steps it waits for a quorum."""
+    def assemble(self, total: float) -> bool:
+        """Does `meet`, and below ``total`` steps waits for a quorum. Returns whether a state has arrived."""
         if self._is_closed:
             raise ValueError("attach: this run is closed; call close() only after the last step")
-        if self.has_started:
-            self.lockstep.meet()
+        if self._has_started:
+            self.meet()
         else:
             self._start()
-        if self._state.step < total and self._must_wait():
+        if self.state.step < total and self._must_wait():
             self._await_quorum()
+        has_arrived = self.team.arrived is not None
+        if not self.team.has_just_joined:  # its script is where the others' are, so its next changes count
+            self.team.arrived = None
+        return has_arrived
 
     def _start(self) -> None:
-        if refusal := describe_unsendable(self._state.snapshot()):
+        self._restore_own_checkpoint()
+        if refusal := describe_unsendable(self.state.snapshot()):
             warnings.warn(f"attach: no node can join or return: {refusal}", stacklevel=7)
-        self.has_started = True
-        self.lockstep.meet()
-        look_ahead = "" if self._state.look_ahead.length == 0 else ", and a look-ahead in the optimizer"
+        self._has_started = True
+        self.meet()
         _LOG.warning(
-            "dance: node %d trains from step %d with nodes %s; gradients travel as %s%s",
-            self.members.node,
-            self._state.step,
-            list(self.nodes),
-            self._describe_settings()["codec"],
-            look_ahead,
+            "dance: node %d trains from step %d with nodes %s",
+            self._members.node,
+            self.state.step,
+            list(self.team.nodes),
         )
 
+    def _restore_own_checkpoint(self) -> None:
+        """Takes back what `join` has replaced, if the script resumes and has loaded no weights since.
+
+        The weights of the other node may be those of an older checkpoint, or of none.
+        """
+        state = self.state
+        replaced = self._replaced
+        self._replaced = None
+        if replaced and (state.step or state.epoch) and self._compute_digests() == self._joined_digests:
+            snapshot = state.snapshot()
+            snapshot["tensors"] = replaced["tensors"]
+            snapshot["optimizers"] = replaced["optimizers"]
+            state.load(snapshot)
+
+    def _compute_digests(self) -> list[int]:
+        return [digest(param) for param in self.state.params.values()]
+
     def equalize(self, total: float) -> bool:
-        """Ends a loop of ``total`` steps, just after `meet`. Returns False if this node must meet again."""
-        state = self._state
+        """Ends a loop of ``total`` steps, just after `assemble`. Returns False if that must be repeated."""
+        state = self.state
         is_past_loop = state.step > total
         has_equal_buffers = state.shared_step == state.step
         if is_past_loop or has_equal_buffers:  # as at a node that has joined after the others left the loop
             return True
-        team = self.lockstep.team
-        team.defer_joins()  # a new node would begin these rounds again, alone
-        self.lockstep.share_all()
-        return team.has_common_state
-
-    def end_step(self) -> None:
-        """Ends the lockstep's step. It sends nothing."""
-        if self.lockstep.in_step:
-            self.lockstep.end_step()
-            self._state.step += 1
+        self.team.defer_joins()  # a new node would begin these rounds again, alone
+        self.share_all()
+        return self.team.has_common_state
 
     def _describe_settings(self) -> dict[str, object]:
-        state = self._state
-        averager, *_ = state.averagers.values()
+        state = self.state
+        mean, *_ = state.means.values()
         layout = [(name, list(param.shape), str(param.dtype)) for name, param in state.params.items()]
         return {
-            "codec": str(averager.mean.codec),
+            "codec": str(mean.codec),
             "equal_buffers": bool(state.changing.kept_names),
             "look_ahead": state.look_ahead.length,
             "min_nodes": self._quorum.min_nodes,
@@ -134,53 +145,53 @@ class Loop:
 
     def _must_wait(self) -> bool:
         """Returns whether too few nodes are left. They first complete a step that one of them has begun."""
-        return len(self.nodes) < self._quorum.min_nodes and self.lockstep.team.may_pause
+        return len(self.team.nodes) < self._quorum.min_nodes and self.team.may_pause
 
     def _await_quorum(self) -> None:
         """Saves, and waits for enough nodes. One that is copying the state is awaited to its end."""
         quorum = self._quorum
         _LOG.warning(
             "dance: only nodes %s are left at step %d; they wait up to %g s until there are %d",
-            list(self.nodes),
-            self._state.step,
+            list(self.team.nodes),
+            self.state.step,
             quorum.wait_s,
             quorum.min_nodes,
         )
         if quorum.save is not None:
-            quorum.save(self._state.step)
+            quorum.save(self.state.step)
         deadline_s = time.monotonic() + quorum.wait_s
         while self._must_wait():
-            if time.monotonic() > deadline_s and len(self.members.alive()) <= len(self.nodes):
-                self.close(finished=False)
+            if time.monotonic() > deadline_s and len(self._members.alive()) <= len(self.team.nodes):
+                self.leave(finished=False)
                 saved = (
                     "nothing was saved, since attach has no `save`" if quorum.save is None else "it is saved"
                 )
                 raise AbortError(
-                    f"attach: only nodes {list(self.nodes)} are left at step {self._state.step}, but "
+                    f"attach: only nodes {list(self.team.nodes)} are left at step {self.state.step}, but "
                     f"min_nodes is {quorum.min_nodes}; {saved}. Start all nodes again, or "
                     "lower that number"
                 )
             time.sleep(_POLL_S)
-            self.lockstep.meet()
+            self.meet()
 
-    def _check_scaler(self, optimizer: Optimizer, *_: object) -> None:
-        if self._has_checked_scaler or not self.lockstep.in_step:
-            return
-        self._has_checked_scaler = True
-        if not self._state.list_scalers() and _is_stepped_by_scaler(optimizer):
+    def _prepare_step(self, index: int) -> None:
+        if not self._has_checked_scaler:
+            self._has_checked_scaler = True
+            self._check_scaler(self.state.optimizers[index])
+        super()._prepare_step(index)
+
+    def _check_scaler(self, optimizer: Optimizer) -> None:
+        if not self.state.list_scalers() and _is_stepped_by_scaler(optimizer):
             raise ValueError(
                 "attach: a GradScaler scales the loss, but is not registered. The residuals cannot follow "
                 "its scale, and a returning node would have another one; call run.register(scaler=scaler)"
             )
 
     def stats(self) -> dict[str, object]:
-        averager, *_ = self._state.averagers.values()
-        mean = averager.mean
+        mean, *_ = self.state.means.values()
         stats: dict[str, object] = {
-            "steps": self._state.step,
-            "nodes": self.nodes,
-            "steps_by_node": dict(sorted(self._state.steps_by_node.items())),
-            **vars(self.lockstep.team.traffic),
+            "steps_by_node": dict(sorted(self.state.steps_by_node.items())),
+            **vars(self.team.traffic),
             "codec": mean.describe(),
         }
         if isinstance(mean.codec, LowRankCodec):
@@ -189,26 +200,16 @@ class Loop:
             stats["wait"] = mean.setting.wait
         return stats | link_stats(None)
 
-    def snapshot(self, steps_done: int) -> LockstepState:
-        """Returns the state of this node after so many steps, which may include the present one."""
-        snapshot = self.lockstep.state_dict()
-        snapshot["method"]["step"] = steps_done
-        steps_by_node = self._state.steps_by_node + Counter(self.lockstep.step_nodes)
-        snapshot["method"]["steps_by_node"] = dict(steps_by_node)
-        return snapshot
+    def _leave_at_exit(self) -> None:
+        self.leave(finished=not hasattr(sys, "last_value"))  # an uncaught exception sets it
 
-    def _close_at_exit(self) -> None:
-        self.close(finished=not hasattr(sys, "last_value"))  # an uncaught exception sets it
-
-    def close(self, *, finished: bool) -> None:
+    def leave(self, *, finished: bool) -> None:
         if self._is_closed:
             return
         self._is_closed = True
-        atexit.unregister(self._close_at_exit)
-        for handle in self._handles:
-            handle.remove()
-        self.lockstep.close()
-        self.members.close(finished=finished, resumable=True)
+        atexit.unregister(self._leave_at_exit)
+        self.close()
+        self._members.close(finished=finished, resumable=True)
 
 
 def _hash(value: object) -> str:

@@ -67,8 +67,8 @@ class Pipe:
             growth = min(2.0 * self._exchange_s / seconds, _MAX_GROWTH)
             self._burst_nbytes = min(max(round(growth * nbytes), _MIN_BURST_NBYTES), _MAX_BURST_NBYTES)
 
-    def receive(self, most_nbytes: int, report: Callable[[int, int], None]) -> bytearray:
-        """Returns the next message. ``report`` gets the bytes that have arrived, and those of the message."""
+    def receive(self, most_nbytes: int, report: Callable[[int], None]) -> bytearray:
+        """Returns the next message. ``report`` gets the bytes of it that have arrived."""
         message = self._receive_burst()
         nbytes = int.from_bytes(message[:_LENGTH_NBYTES], "little")
         if nbytes > most_nbytes:
@@ -76,7 +76,7 @@ class Pipe:
         checksum = bytes(message[_LENGTH_NBYTES:_HEAD_NBYTES])
         del message[:_HEAD_NBYTES]
         while len(message) < nbytes:
-            report(len(message), nbytes)
+            report(len(message))
             message += self._receive_burst()
         if hashlib.sha256(message).digest() != checksum:
             raise PeerError("a peer has sent a state with a wrong checksum")

@@ -71,7 +71,8 @@ class ChangingTensors:
     at some rank, is left alone: a cache of positions grows with each rank's own sequences.
 
     Attributes:
-        kept_names: The tensors that travel in every summary, once they have changed.
+        names: Of the tensors that the next summary has.
+        kept_names: Of those that travel in every summary, once they have changed.
     """
 
     def __init__(self, source: TensorSource) -> None:
@@ -79,25 +80,17 @@ class ChangingTensors:
         self._source = source
         self._shapes = {name: tensor.shape for name, tensor in source.list_tensors().items()}
         self._all_names = source.list_names()
-        self._names: list[str] = []  # of the tensors that the next summary has
+        self.names: list[str] = []
         self._checksums: dict[str, float] = {}
         self._has_reported_shapes = False
         self.reset()
-
-    @property
-    def names(self) -> Sequence[str]:
-        return self._names
 
     @property
     def numel(self) -> int:
         return sum(self._list_sizes())
 
     def _list_sizes(self) -> list[int]:
-        return [2 * len(self._all_names), *(self._shapes[name].numel() for name in self._names)]
-
-    def keep(self, names: Collection[str]) -> None:
-        """Makes these tensors travel in every summary, once they have changed."""
-        self.kept_names = names
+        return [2 * len(self._all_names), *(self._shapes[name].numel() for name in self.names)]
 
     def reset(self) -> None:
         """Takes the present values for those of all ranks."""
@@ -110,7 +103,7 @@ class ChangingTensors:
         }
         flags = [(name in changed, name not in tensors) for name in self._all_names]
         parts = [torch.tensor(flags, dtype=torch.float32, device="cpu")]
-        for name in self._names:
+        for name in self.names:
             parts.append(tensors[name] if name in tensors else parts[0].new_zeros(self._shapes[name]))
         return _download(parts, torch.float32)
 
@@ -119,11 +112,11 @@ class ChangingTensors:
         flags, *parts = mean.split_with_sizes(self._list_sizes())
         has_changed, is_left_out = flags.view(-1, 2).T.tolist()
         left_out = set(compress(self._all_names, is_left_out))
-        for name, values in zip(self._names, parts, strict=True):
+        for name, values in zip(self.names, parts, strict=True):
             if name in tensors and name not in left_out:
                 tensors[name].data.copy_(values.view(self._shapes[name]))
-        names = {*compress(self._all_names, has_changed), *set(self._names).intersection(self.kept_names)}
-        self._names = [name for name in self._all_names if name in names and name not in left_out]
+        names = {*compress(self._all_names, has_changed), *set(self.names).intersection(self.kept_names)}
+        self.names = [name for name in self._all_names if name in names and name not in left_out]
         self._report_shapes(self._source.list_untrained().keys() - tensors.keys())
         self.reset()
 
@@ -145,10 +138,10 @@ class ChangingTensors:
         return dict(zip(tensors, _compute_checksums(tensors.values()), strict=True))
 
     def shared_state(self) -> list[str]:
-        return list(self._names)
+        return list(self.names)
 
     def load_shared_state(self, names: Sequence[str]) -> None:
-        self._names = [name for name in names if name in self._shapes]
+        self.names = [name for name in names if name in self._shapes]
         self.reset()
 
 

@@ -8,17 +8,16 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, cast
 
+import torch
 from torch import Tensor
 
 from dance.base.packing import pack
 from dance.distributed.groups.model_tensors import digest
 from dance.distributed.members import Group
 from dance.distributed.recovery import receive_state, receive_states, send_state
-from dance.errors import PeerError
 from dance.synchronous.streaming import collect_tensors, iterate_messages
 
 _LOG = logging.getLogger("dance.synchronous")
-_OMITTED = "omitted tensor"  # the key of a dictionary that stands for a tensor, and has its checksum
 _MAX_INLINE_NBYTES = 64
 
 
@@ -70,13 +69,14 @@ def give_state(group: Group, receivers: Sequence[int], state: object, hint: obje
     if refusal := describe_unsendable(state):  # it ends the receivers, and not the run
         send_state(group.message_group, ranks, {"refusal": refusal})
         return
-    send_state(group.message_group, ranks, {"hint": hint, "outline": map_tensors(state, _omit)})
+    outline, tensors = _take_out_large(state)
+    checksums = {path: _compute_checksum(tensor) for path, tensor in tensors.items()}
+    send_state(group.message_group, ranks, {"hint": hint, "outline": outline, "checksums": checksums})
     requests = receive_states(group.message_group, ranks, most_nbytes)
     paths = set().union(*requests)
     if paths:
-        tensors = {path: tensor for path, tensor in list_tensors(state).items() if path in paths}
         asking_ranks = [rank for rank, request in zip(ranks, requests, strict=True) if request]
-        for message in iterate_messages(tensors):
+        for message in iterate_messages({path: tensors[path] for path in tensors if path in paths}):
             send_state(group.message_group, asking_ranks, message)
 
 
@@ -86,69 +86,41 @@ def take_state(group: Group, donor: int, prepare: Callable[[Any], object], most_
     offer = receive_state(group.message_group, rank, most_nbytes)
     if "refusal" in offer:
         raise UnsendableError(f"attach: node {donor} cannot send its state: {offer['refusal']}")
-    tensors = list_tensors(prepare(offer["hint"]))
-    missing_paths = []
-
-    def compare(path: str, checksum: int) -> None:
-        if path not in tensors or _compute_checksum(tensors[path]) != checksum:
-            missing_paths.append(path)
-
-    _map_omitted(offer["outline"], compare)
+    own_tensors = list_tensors(prepare(offer["hint"]))
+    equal_tensors = {
+        path: own_tensors[path]
+        for path, checksum in offer["checksums"].items()
+        if path in own_tensors and _compute_checksum(own_tensors[path]) == checksum
+    }
+    missing_paths = [path for path in offer["checksums"] if path not in equal_tensors]
     send_state(group.message_group, [rank], missing_paths)
     receive = partial(receive_state, group.message_group, rank, most_nbytes)
-    arrived = collect_tensors(receive, most_nbytes) if missing_paths else {}
-    if not arrived.keys() >= set(missing_paths):
-        raise PeerError(f"node {donor} has not sent all of its state")
+    arrived = collect_tensors(receive, missing_paths, most_nbytes)
     _LOG.info("dance: node %d sends %d bytes of tensors while the others wait", donor, count_nbytes(arrived))
     _LOG.debug("dance: the tensors that differed are %s", missing_paths)
-    tensors |= arrived
-    return _map_omitted(offer["outline"], lambda path, _: tensors[path])
+    return map_tensors(offer["outline"], (equal_tensors | arrived).get)
 
 
 def iterate_state(state: object) -> Iterator[object]:
     """Yields the messages of a whole ``state``: its outline, and then its large tensors."""
-    tensors = {}
-
-    def take_out(path: str, tensor: Tensor) -> object:
-        if tensor.nbytes <= _MAX_INLINE_NBYTES:
-            return tensor
-        tensors[path] = tensor
-        return {_OMITTED: 0}
-
-    yield map_tensors(state, take_out)
-    if tensors:
-        yield from iterate_messages(tensors)
+    outline, tensors = _take_out_large(state)
+    yield outline, list(tensors)
+    yield from iterate_messages(tensors)
 
 
-def collect_state(receive: Callable[[], object], most_nbytes: int) -> object:
+def collect_state(receive: Callable[[], Any], most_nbytes: int) -> object:
     """Returns the state whose messages from `iterate_state` the calls of ``receive`` return."""
-    outline = receive()
-    paths = set()
-    _map_omitted(outline, lambda path, _: paths.add(path))
-    tensors = collect_tensors(receive, most_nbytes) if paths else {}
-    if not tensors.keys() >= paths:
-        raise PeerError("a peer has not sent all of its state")
-    return _map_omitted(outline, lambda path, _: tensors[path])
+    outline, paths = receive()
+    return map_tensors(outline, collect_tensors(receive, paths, most_nbytes).get)
 
 
-def _omit(_path: str, tensor: Tensor) -> object:
-    return tensor if tensor.nbytes <= _MAX_INLINE_NBYTES else {_OMITTED: _compute_checksum(tensor)}
+def _take_out_large(state: object) -> tuple[object, dict[str, Tensor]]:
+    """Returns the *outline* of ``state``, in which the large tensors are empty, and those by their paths."""
+    large = {path: each for path, each in list_tensors(state).items() if each.nbytes > _MAX_INLINE_NBYTES}
+    outline = map_tensors(state, lambda path, each: torch.empty(0, device="cpu") if path in large else each)
+    return outline, large
 
 
 def _compute_checksum(tensor: Tensor) -> int:
     """Returns a checksum of the elements, the shape and the type."""
     return digest(tensor) ^ zlib.crc32(f"{tuple(tensor.shape)} {tensor.dtype}".encode())
-
-
-def _map_omitted(tree: object, function: Callable[[str, int], object], path: str = "") -> object:
-    """Like `map_tensors`, for the checksums in an outline."""
-    if type(tree) is dict and _OMITTED in tree:
-        return function(path, tree[_OMITTED])
-    if type(tree) is dict:
-        return {key: _map_omitted(value, function, f"{path}/{key}") for key, value in tree.items()}
-    if type(tree) in (list, tuple):
-        assert isinstance(tree, (list, tuple))
-        return type(tree)(
-            _map_omitted(value, function, f"{path}/{index}") for index, value in enumerate(tree)
-        )
-    return tree

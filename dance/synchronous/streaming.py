@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import TypedDict, cast
 
 import torch
@@ -30,7 +30,7 @@ class _Message(TypedDict):
 
 
 def iterate_messages(tensors: Mapping[str, Tensor]) -> Iterator[object]:
-    """Yields at least one message. Its tensors are views."""
+    """Yields no message without ``tensors``. Those of a message are views."""
     slices: list[_Slice] = []
     nbytes = 0
     for path, tensor in tensors.items():
@@ -47,13 +47,16 @@ def iterate_messages(tensors: Mapping[str, Tensor]) -> Iterator[object]:
                 _Slice(path=path, shape=list(tensor.shape), order=order, start=start, values=values)
             )
             nbytes += values.nbytes
-    yield _Message(slices=slices, is_last=True)
+    if slices:
+        yield _Message(slices=slices, is_last=True)
 
 
-def collect_tensors(receive: Callable[[], object], most_nbytes: int) -> dict[str, Tensor]:
-    """Returns the tensors of `iterate_messages`, on the CPU. Raises PeerError for any other messages."""
+def collect_tensors(
+    receive: Callable[[], object], paths: Collection[str], most_nbytes: int
+) -> dict[str, Tensor]:
+    """Returns the tensors of `iterate_messages`, on the CPU. Raises PeerError unless they have ``paths``."""
     tensors: dict[str, Tensor] = {}
-    is_last = False
+    is_last = not paths
     while not is_last:
         message = cast(_Message, receive())
         try:
@@ -66,6 +69,8 @@ def collect_tensors(receive: Callable[[], object], most_nbytes: int) -> dict[str
             is_last = message["is_last"]
         except (AttributeError, IndexError, KeyError, RuntimeError, TypeError) as error:
             raise PeerError(f"a peer has sent no part of a state: {error!r}") from error
+    if not tensors.keys() >= set(paths):
+        raise PeerError("a peer has not sent all of its state")
     return tensors
 
 

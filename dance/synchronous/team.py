@@ -27,8 +27,8 @@ from dance.distributed.members import DroppedError, Group, OutlierError
 from dance.distributed.recovery import AbortError, Recovery, Roster, transfer
 from dance.errors import PeerError, RunEndedError
 from dance.synchronous.catch_up import Feeder, Rest, Tail, catch_up
-from dance.synchronous.compression import write_setting
 from dance.synchronous.journal import replay
+from dance.synchronous.mean import write_setting
 from dance.synchronous.repair import (
     NEWCOMER,
     Repair,
@@ -305,7 +305,7 @@ class Team:
         if self.feeder is None:
             self.feeder = Feeder(self._recovery.members, self._state)
         if repair.feeder == self.node:
-            self.feeder.take_charge()
+            self.feeder.is_in_charge = True
         else:
             self.feeder.resign()
 
@@ -380,7 +380,6 @@ class Team:
 
     def _make_status(self) -> Status:
         state = self._state
-        means = {name: averager.mean for name, averager in state.averagers.items()}
         return Status(
             step=state.step,
             rounds=state.rounds,
@@ -393,7 +392,7 @@ class Team:
             digest="" if self._has_begun else state.compute_digest(),
             epoch=state.epoch,
             is_ready=self._is_ready,
-            rates={name: (mean.is_interrupted, *mean.setting) for name, mean in means.items()},
+            rates={name: (mean.is_interrupted, *mean.setting) for name, mean in state.means.items()},
             is_feeder=self._is_feeder,
             fed_nodes=[] if self.feeder is None else self.feeder.fed_nodes,
         )
@@ -451,7 +450,8 @@ class Team:
             for name, setting in repair.rates.items():
                 write_setting(self.arrived["method"]["averagers"][name]["compression"], setting)
         else:
-            self._state.restart_rates(repair.rates)
+            for name, setting in repair.rates.items():
+                self._state.means[name].restart_rate(setting)
         self._start_running(repair)
 
     def _get_last_outcome(self) -> Outcome:

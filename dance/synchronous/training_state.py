@@ -14,11 +14,11 @@ from torch.optim.optimizer import Optimizer, StateDict
 
 from dance.distributed.groups.model_tensors import digest
 from dance.lowrank.look_ahead import LookAhead, LookAheadSnapshot
-from dance.lowrank.settings import Setting, may_be_late
+from dance.lowrank.settings import may_be_late
 from dance.pace.report import Pace
 from dance.state.optimizer_states import Stateful, load_state, save_state
-from dance.synchronous.averager import AveragerState, GradientAverager
-from dance.synchronous.compression import GradientCodec, RoundMean
+from dance.synchronous.compression import GradientCodec
+from dance.synchronous.mean import RoundMean, SharedState
 from dance.synchronous.riders import ChangingTensors, Rider
 from dance.synchronous.state_transfer import list_tensors, map_tensors
 
@@ -41,7 +41,7 @@ class Counters(TypedDict):
 class MethodSnapshot(Counters):
     """The shared state that belongs to dance."""
 
-    averagers: dict[str, AveragerState]
+    averagers: dict[str, SharedState]  # by group
     look_ahead: LookAheadSnapshot
     riders: list[object]
 
@@ -99,10 +99,8 @@ class TrainingState:
         names = _name_params(model, optimizers)
         self.params = {name: param for param, name in names.items()}
         self.pace = Pace(reports=False) if pace is None else pace
-        self.averagers = {
-            group: GradientAverager(
-                RoundMean({names[param]: param for param in params}, codec, look_ahead, self.pace)
-            )
+        self.means = {
+            group: RoundMean({names[param]: param for param in params}, codec, look_ahead, self.pace)
             for group, params in groups.items()
         }
         if may_be_late(codec):  # late messages fill the link, so a longer journal would never get shorter
@@ -136,8 +134,8 @@ class TrainingState:
     def list_active(self) -> dict[str, Tensor]:
         """Returns the parameters whose gradients travel."""
         params: dict[str, Tensor] = {}
-        for averager in self.averagers.values():
-            params |= averager.active_params
+        for mean in self.means.values():
+            params |= mean.active_params
         return params
 
     def list_untrained(self) -> dict[str, Tensor]:
@@ -172,10 +170,6 @@ class TrainingState:
         """Returns the scale of the gradients; None without a GradScaler, or if there are several."""
         scalers = self.list_scalers()
         return scalers[0].get_scale() if len(scalers) == 1 else None
-
-    def clear_gradients(self) -> None:
-        for param in self.params.values():
-            param.grad = None
 
     def bound_nbytes(self) -> int:
         """Returns a bound on the bytes of a packed `snapshot`."""
@@ -216,7 +210,7 @@ class TrainingState:
     def snapshot_method(self) -> MethodSnapshot:
         return {
             **self.read_counters(),
-            "averagers": {name: averager.state_dict() for name, averager in self.averagers.items()},
+            "averagers": {name: mean.save_shared() for name, mean in self.means.items()},
             "look_ahead": self.look_ahead.state_dict(),
             "riders": [rider.shared_state() for rider in self.riders],
         }
@@ -224,8 +218,8 @@ class TrainingState:
     def load_method(self, snapshot: MethodSnapshot) -> None:
         """Loads the state of the method, after that of the optimizers. It clears the residuals."""
         self.load_counters(snapshot)
-        for name, averager in self.averagers.items():
-            averager.load_state_dict(snapshot["averagers"][name])
+        for name, mean in self.means.items():
+            mean.load_shared(snapshot["averagers"][name])
         self.look_ahead.load_state_dict(snapshot["look_ahead"])
         for rider, state in zip(self.riders, snapshot["riders"], strict=False):
             rider.load_shared_state(state)
@@ -258,7 +252,8 @@ class TrainingState:
             load_state(optimizer, _reorder(state, *order))
         self.load_objects(snapshot["objects"], snapshot["device_paths"])
         self.load_method(snapshot["method"])
-        self.clear_gradients()
+        for param in self.params.values():
+            param.grad = None
 
     def _list_optimized_names(self) -> list[list[str]]:
         names = {param: name for name, param in self.params.items()}
@@ -295,11 +290,6 @@ class TrainingState:
             return tensor.to(model_device) if path in device_paths else tensor
 
         return map_tensors(state, place, f"/{name}")
-
-    def restart_rates(self, rates: Mapping[str, Setting]) -> None:
-        """Sets the setting of "lowrank" for each group of parameters, and measures the link anew."""
-        for name, setting in rates.items():
-            self.averagers[name].mean.restart_rate(setting)
 
 
 def _name_params(model: nn.Module, optimizers: Sequence[Optimizer]) -> dict[Tensor, str]:

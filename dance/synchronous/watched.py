@@ -10,7 +10,7 @@ from collections import Counter
 from functools import partial
 
 from dance.synchronous.gradient_watch import GradientWatch
-from dance.synchronous.lockstep import Contribution, Lockstep
+from dance.synchronous.lockstep import Lockstep
 from dance.synchronous.training_state import TrainingState, list_params
 
 _LOG = logging.getLogger("dance.synchronous")
@@ -26,8 +26,8 @@ class WatchedLockstep(Lockstep):
     def __init__(self, state: TrainingState) -> None:
         super().__init__(state)
         self._watches = {
-            name: GradientWatch(averager.params.values(), partial(self._average_group, name))
-            for name, averager in state.averagers.items()
+            name: GradientWatch(mean.params.values(), partial(self._average_group, name))
+            for name, mean in state.means.items()
         }
         self.num_rounds: Counter[str] = Counter()
         self._rounds_at_step: dict[tuple[int, str], int] = {}  # by optimizer and group
@@ -38,7 +38,7 @@ class WatchedLockstep(Lockstep):
         self._waiting_groups: set[str] = set()  # that have stepped on gradients which were left over
         self._params = [set(list_params(optimizer)) for optimizer in state.optimizers]
         self._groups = [  # by optimizer
-            [name for name, averager in state.averagers.items() if params & {*averager.params.values()}]
+            [name for name, mean in state.means.items() if params & {*mean.params.values()}]
             for params in self._params
         ]
 
@@ -49,7 +49,7 @@ class WatchedLockstep(Lockstep):
     def begin_step(self) -> None:
         super().begin_step()
         for name, watch in self._watches.items():
-            watch.arm(self.state.averagers[name].active_params.values())
+            watch.arm(self.state.means[name].active_params.values())
 
     def end_step(self) -> None:
         super().end_step()
@@ -74,10 +74,10 @@ class WatchedLockstep(Lockstep):
         watch = self._watches[name]
         if watch.has_missed_change():
             self._report("TorchScript or an extension has changed gradients before they were averaged")
-        round_ = self.average(name, watch.settle(), Contribution(weight=self._weight))
+        round_ = self.average(name, watch.settle(), self._weight)
         if round_ is None:
             return
-        watch.keep_placeholders(self.state.averagers[name].averaged_params.values())
+        watch.keep_placeholders(self.state.means[name].averaged_params.values())
         self.num_rounds[name] += 1
 
     def _report(self, habit: str) -> None:
@@ -92,7 +92,7 @@ class WatchedLockstep(Lockstep):
                 self._average_unread(index, name)
             elif index not in self._averaged_optimizers:
                 self._average_late(name, f"the script has not averaged {name} itself, so its gradients")
-            is_spoiled = not self.state.averagers[name].mean.was_finite
+            is_spoiled = not self.state.means[name].was_finite
             if is_spoiled and not getattr(self.state.optimizers[index], "found_inf", False):
                 self._report(
                     f"a gradient of {name} was not finite, so compression has made all of them NaN, and "
@@ -121,7 +121,7 @@ class WatchedLockstep(Lockstep):
     def _average_late(self, name: str, subject: str) -> None:
         """Averages gradients that the script may have used already, and says so if any rank has some."""
         self._average_group(name)
-        if self.state.averagers[name].used_names and not self.team.is_away:
+        if self.state.means[name].used_names and not self.team.is_away:
             self._report(f"{subject} are averaged only in optimizer.step(), after any clipping")
 
     def _release_leftovers(self) -> None:

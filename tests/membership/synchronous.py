@@ -39,7 +39,7 @@ class State:
     epoch: int = 0
     late: tuple[int, ...] = ()  # the group that has delivered each late message, or `_ALONE`
     rounds: int = 0
-    averagers: Mapping[str, object] = field(default_factory=dict)
+    means: Mapping[str, object] = field(default_factory=dict)
     journal_nbytes = 1 << 28
     changing = SimpleNamespace(reset=lambda: None)
 
@@ -56,9 +56,6 @@ class State:
 
     def bound_nbytes(self) -> int:
         return 1 << 20
-
-    def restart_rates(self, rates: Mapping[str, float]) -> None:
-        pass
 
 
 @dataclass(frozen=True)

@@ -100,8 +100,8 @@ def test_a_state_travels_in_bounded_messages_and_keeps_its_layouts(monkeypatch):
     }
     messages = list(streaming.iterate_messages(tensors))
     assert max(sum(part["values"].nbytes for part in message["slices"]) for message in messages) == 256
-    arrived = streaming.collect_tensors(iter(messages).__next__, 5000)
+    arrived = streaming.collect_tensors(iter(messages).__next__, tensors, 5000)
     torch.testing.assert_close(arrived, tensors, rtol=0, atol=0)
     assert arrived["image"].stride() == tensors["image"].stride()
     with pytest.raises(PeerError, match="larger state"):
-        streaming.collect_tensors(iter(messages).__next__, 4000)
+        streaming.collect_tensors(iter(messages).__next__, tensors, 4000)

@@ -18,8 +18,8 @@ import dance.synchronous
 from dance.distributed.members import Members
 from dance.lowrank.look_ahead import LookAhead
 from dance.pace.report import Pace
-from dance.synchronous.averager import GradientAverager
-from dance.synchronous.compression import RoundMean, parse_gradient_codec
+from dance.synchronous.compression import parse_gradient_codec
+from dance.synchronous.mean import RoundMean
 from dance.synchronous.repair import Status, plan_start
 
 pytestmark = pytest.mark.processes
@@ -66,10 +66,9 @@ def test_a_changing_loss_scale_changes_no_weight(codec):
 def test_residuals_that_were_saved_without_a_scale_have_that_of_the_next_step():
     params = {"weight": torch.zeros(4)}
     mean = RoundMean(params, parse_gradient_codec("lowrank"), LookAhead(0), Pace(reports=False))
-    averager = GradientAverager(mean)
-    state = averager.state_dict() | {"idle_rounds": {"weight": 0}}
+    state = mean.save_shared() | {"idle_rounds": {"weight": 0}}
     del state["loss_scale"]
-    averager.load_state_dict(state)
+    mean.load_shared(state)
     mean.load_residuals({"weight": torch.ones(4)})
     for scale, expected in ((1024.0, 1.0), (512.0, 0.5)):
         mean.follow_loss_scale(scale)

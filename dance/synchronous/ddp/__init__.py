@@ -4,7 +4,6 @@ Each machine is a node. Its ranks add up their gradients at its delegate, which 
 
     run           `ElasticRun`, which the script gets
     worker        takes one rank through its steps; `step` records the present one
-    start         keeps a checkpoint that the script has loaded before attach
     models        finds the groups of parameters
     backward      finds the end of each backward pass, and keeps DDP from communicating
     averaging     takes the mean within the machine, and then in a round

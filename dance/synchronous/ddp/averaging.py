@@ -12,8 +12,8 @@ from torch import Tensor
 from dance.distributed.members import Machine
 from dance.pace.report import Share
 from dance.pace.report import Team as Participants
-from dance.synchronous.lockstep import Contribution, Lockstep
-from dance.synchronous.rounds import Round
+from dance.synchronous.lockstep import Lockstep
+from dance.synchronous.rounds import Round, make_table, read_table
 from dance.synchronous.training_state import TrainingState
 
 
@@ -118,23 +118,31 @@ class Averaging:
         self, lockstep: Lockstep, name: str, grads: Sequence[Tensor | None], report: Report
     ) -> _Result:
         """Averages with the other machines. A node that they have dropped keeps its own gradients."""
-        averager = self._state.averagers[name]
+        mean = self._state.means[name]
         clock = self.pace.clock
         report = replace(report, compute_s=clock.totals.compute_s / max(clock.totals.steps, 1))
-        contribution = Contribution(weight=report.weight, row=astuple(report))
-        round_ = lockstep.average(name, grads, contribution)
+        row = torch.tensor(astuple(report), dtype=torch.float64, device="cpu")
+        table = torch.empty(0)
+
+        def add_report(round_: Round) -> None:
+            nonlocal table
+            table = make_table(row, round_.nodes.index(lockstep.team.node), len(round_.nodes))
+            round_.carry("reports", table)
+
+        round_ = lockstep.average(name, grads, report.weight, add_report)
         if round_ is None:
             positions = [position for position, grad in enumerate(grads) if grad is not None]
             return _Result(reports={}, bits=None, is_finite=True, positions=positions, buffers=[])
-        participants = self._describe_participants(round_, _parse_reports(lockstep.rows), lockstep.team.node)
+        rows = dict(zip(round_.nodes, read_table(table, len(round_.nodes)).tolist(), strict=True))
+        participants = self._describe_participants(round_, _parse_reports(rows), lockstep.team.node)
         is_late = round_.setting is not None and round_.setting.is_late
         self.pace.observe(participants, is_late=is_late, worth=round_.worth)
-        names = averager.averaged_params
+        names = mean.averaged_params
         return _Result(
-            reports=lockstep.rows,
+            reports=rows,
             bits=round_.bits,
             is_finite=not (round_.has_nonfinite_sums or round_.stats.found_nonfinite()),
-            positions=[position for position, each in enumerate(averager.params) if each in names],
+            positions=[position for position, each in enumerate(mean.params) if each in names],
             buffers=list(self._state.changing.names) if self._state.shared_step == self._state.step else [],
         )
 

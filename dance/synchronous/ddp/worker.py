@@ -6,6 +6,7 @@ import copy
 import logging
 import math
 import sys
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, TypedDict, cast
@@ -28,9 +29,8 @@ from dance.synchronous.ddp.division import Division, DivisionState
 from dance.synchronous.ddp.models import Models, ModelState
 from dance.synchronous.ddp.own_reader import OwnReader
 from dance.synchronous.ddp.reader import QueueReader, Reading
-from dance.synchronous.ddp.start import OwnStart
 from dance.synchronous.ddp.step import Step
-from dance.synchronous.lockstep import Lockstep, LockstepState
+from dance.synchronous.lockstep import LockstepState
 from dance.synchronous.loop import Loop, Quorum
 from dance.synchronous.state_transfer import give_state, take_state
 from dance.synchronous.training_state import Snapshot, list_params
@@ -53,8 +53,6 @@ class WorkerState(TypedDict):
 
 class Worker:
     """Its owner calls `join` before anything else.
-
-    With ``equal_buffers`` the buffers that change travel in every round, and else in every tenth step.
 
     Attributes:
         weight: This rank's share in the mean; None counts the examples from the reader.
@@ -93,16 +91,19 @@ class Worker:
         self._patches = PatchSet()
         self._step: Step | None = None
         self._needs_state = True  # whether the delegate must give its state to its ranks
-        self._own_start: OwnStart | None = None
         self._has_warned = False
         self._has_steps_without_round = False
         for optimizer in optimizers:  # before the hooks that need the mean
             hook = torch.compiler.disable(partial(self._before_update, self._list_groups(optimizer)))  # type: ignore[no-untyped-call]
             self._patches.on_undo(optimizer.register_step_pre_hook(hook).remove)
-        self._loop = self._make_loop(quorum, equal_buffers=equal_buffers)
-        lockstep = None if self._loop is None else self._loop.lockstep
-        self._averaging = Averaging(self.state, self.machine, lockstep)
-        self.collectives = ScriptCollectives(members, lockstep, self.state.pace.clock)
+        self._loop: Loop | None = None
+        if self.machine.is_delegate:
+            self._loop = Loop(self.state, members, quorum, equal_buffers=equal_buffers)
+        else:
+            self.state.start_look_ahead()
+            self._patches.on_undo(look_ahead.close)
+        self._averaging = Averaging(self.state, self.machine, self._loop)
+        self.collectives = ScriptCollectives(members, self._loop, self.state.pace.clock)
         self.watch = BackwardWatch(models.called, models.params, self._after_backward)
         self._patches.on_undo(self.watch.close)
         self._model_params = set(models.root.parameters())
@@ -117,22 +118,10 @@ class Worker:
         own_params = set(list_params(optimizer))
         return [name for name, params in self.models.params.items() if not own_params.isdisjoint(params)]
 
-    def _make_loop(self, quorum: Quorum, *, equal_buffers: bool) -> Loop | None:
-        if not self.machine.is_delegate:
-            self.state.start_look_ahead()
-            self._patches.on_undo(self.state.look_ahead.close)
-            return None
-        lockstep = Lockstep(self.state)
-        if equal_buffers:
-            lockstep.keep_buffers_equal()
-        return Loop(lockstep, self.members, quorum)
-
     def join(self) -> None:
         """Takes the weights of the others, although the script may yet load a checkpoint."""
         if self._loop is not None:
-            self._loop.connect()
-            replaced = self._loop.lockstep.team.equalize()
-            self._own_start = None if replaced is None else OwnStart(self.state, replaced)
+            self._loop.join()
         self._follow_delegate(gives_state=True)
 
     # ------------------------------------------------------------------------------------------------- steps
@@ -161,7 +150,7 @@ class Worker:
     @property
     def has_just_joined(self) -> bool:
         """Whether the others wait for this node's first step. Only a delegate knows."""
-        return self._loop is not None and self._loop.lockstep.team.has_just_joined
+        return self._loop is not None and self._loop.team.has_just_joined
 
     @property
     def has_used_gradients(self) -> bool:
@@ -193,16 +182,9 @@ class Worker:
         self._needs_state = False
         if self._loop is not None:
             self.state.epoch = self.division.epoch
-            if self._own_start is not None:
-                self._own_start.restore()
-                self._own_start = None
             if gives_state:
-                self._loop.lockstep.team.finish_late()
-            self._loop.meet(total)
-            team = self._loop.lockstep.team
-            gives_state |= team.arrived is not None
-            if not team.has_just_joined:  # its script is where the others' are, so its next changes count
-                team.arrived = None
+                self._loop.team.finish_late()
+            gives_state |= self._loop.assemble(total)
         self.collectives.has_started = True
         self._follow_delegate(gives_state=gives_state)
         self.members.progress.end_meeting(self.nodes)
@@ -231,7 +213,7 @@ class Worker:
         if isinstance(reader, QueueReader):
             reader.begin_step(self.division, self.nodes)
         if self._loop is not None:
-            self._loop.lockstep.begin_step()
+            self._loop.begin_step()
         self._step = Step(needs_update=isinstance(reader, OwnReader))
         self.members.progress.open_step()
 
@@ -272,24 +254,22 @@ class Worker:
         self.reader = None
         if step is None:
             return
+        if self._loop is not None:
+            self._loop.end_step()
         if is_void:
-            if self._loop is not None:
-                self._loop.lockstep.cancel_step()
             return
         reports = self._averaging.reports if step.averaged_groups else {}
         earlier_nodes = self.division.readers if isinstance(reader, QueueReader) else self.last_nodes
         self.last_nodes = tuple(reports)
-        if self._loop is None:
-            self.state.step += 1
-        else:
-            self._loop.end_step()
+        self.state.step += 1
+        self.state.steps_by_node.update(self.last_nodes)
         if reader is not None and reports:
             check_signatures(reports, self.members.node, earlier_nodes, reader.describe_mismatch())
             _advance(self.division, reader, reports)
 
     def _follow_delegate(self, *, gives_state: bool) -> None:
         """Tells the other ranks of the machine who is present, and gives them the tensors that they lack."""
-        nodes = () if self._loop is None else self._loop.nodes
+        nodes = () if self._loop is None else self._loop.team.nodes
         self.nodes, gives_state = self.machine.tell((nodes, gives_state))
         if not gives_state or self.machine.size == 1:
             return
@@ -400,22 +380,24 @@ class Worker:
         is_late = self.members.node in late_nodes
         self._needs_state |= is_late and self.machine.size > 1
         if self._loop is not None and 0 < len(late_nodes) < len(reports):
-            self._loop.lockstep.team.request_repair(is_deviant=is_late)
+            self._loop.team.request_repair(is_deviant=is_late)
 
     # ------------------------------------------------------------------------------------------------- state
 
     def stats(self) -> dict[str, object]:
-        figures = (
-            {"steps": self.state.step, "nodes": self.nodes} if self._loop is None else self._loop.stats()
-        )
-        return {**figures, **self.state.pace.stats()}
+        figures = {} if self._loop is None else self._loop.stats()
+        return {"steps": self.state.step, "nodes": self.nodes, **figures, **self.state.pace.stats()}
 
     def state_dict(self) -> WorkerState:
         """Returns the state after `steps_done`."""
         division = copy.deepcopy(self.division)
         if self.reader is not None and self.steps_done > self.state.step and self._averaging.reports:
             _advance(division, self.reader, self._averaging.reports)
-        lockstep = None if self._loop is None else self._loop.snapshot(self.steps_done)
+        lockstep = None if self._loop is None else self._loop.state_dict()
+        if lockstep is not None and self.steps_done > self.state.step:
+            lockstep["method"]["step"] = self.steps_done
+            steps_by_node = self.state.steps_by_node + Counter(self._averaging.reports.keys())
+            lockstep["method"]["steps_by_node"] = dict(steps_by_node)
         return WorkerState(node=self.members.node, data=division.state_dict(), lockstep=lockstep)
 
     def load_state_dict(self, saved: WorkerState) -> None:
@@ -434,13 +416,12 @@ class Worker:
                 f"attach: this state has the gradients of {saved_groups}, but the run those of "
                 f"{list(self.models.params)}; pass the same models to the attach function that has saved it"
             )
-        lockstep = self._loop.lockstep
-        if lockstep.team.has_joined:
-            lockstep.team.refuse_newer_step(lockstep_state["method"]["step"], self.state.step)
+        if self._loop.team.has_joined:
+            self._loop.team.refuse_newer_step(lockstep_state["method"]["step"], self.state.step)
             return
         if saved["node"] != self.members.node:
             lockstep_state = {**lockstep_state, "residuals": {}}
-        lockstep.load_state_dict(lockstep_state)
+        self._loop.load_state_dict(lockstep_state)
         self.division.load_state_dict(saved["data"])
         self.members.record_checkpoint(self.state.step)
 
@@ -452,7 +433,7 @@ class Worker:
         self._patches.undo()
         self.members.progress.close(finished=sys.exc_info()[1] is None)
         if self._loop is not None:
-            self._loop.close(finished=sys.exc_info()[1] is None)
+            self._loop.leave(finished=sys.exc_info()[1] is None)
         self.machine.close()
 
 

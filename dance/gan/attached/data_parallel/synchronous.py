@@ -356,7 +356,7 @@ class SynchronousSite(Role):
             "bytes_sent": team.traffic.bytes_sent,
             "raw_bytes": team.traffic.raw_bytes,
             "wait_s": team.traffic.wait_s,
-            "codecs": dict(self._lockstep.describe_codecs()),
+            "codecs": {name: mean.describe() for name, mean in self._state.means.items()},
             "nodes": team.nodes,
             "rounds": team.traffic.rounds,  # all-reduces, each of which waits for the other sites
         }

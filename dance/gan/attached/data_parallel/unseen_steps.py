@@ -37,7 +37,7 @@ class UnseenSteps:
 
     def end_step(self, num_rounds: Mapping[str, int]) -> None:
         """Takes the number of rounds so far, by group."""
-        for name in self._state.averagers:
+        for name in self._state.means:
             pause = self._pauses.get(name)
             if pause is None or pause.num_rounds != num_rounds[name]:
                 self._pauses[name] = _Pause(num_rounds[name])
@@ -66,5 +66,5 @@ class UnseenSteps:
     def _list_trained(self, name: str) -> list[Tensor]:
         """Leaves out what only the forward pass changes, such as a codebook."""
         stepped = {param for optimizer in self._state.optimizers for param in optimizer.state}
-        params = self._state.averagers[name].params.values()
+        params = self._state.means[name].params.values()
         return [param for param in params if param.requires_grad or param in stepped]
