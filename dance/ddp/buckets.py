@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import accumulate, pairwise
 from operator import is_
 from typing import Any
 
@@ -151,33 +150,13 @@ def strides_in_bucket(parameters: Sequence[torch.Tensor]) -> dict[int, tuple[int
 
 @dataclass(kw_only=True)
 class Batch:
-    """Gradients of one step that are reduced together.
-
-    They are in the ``buffer`` of a bucket, or are the parameters' own ``grads`` from several buckets.
-    """
+    """The gradients of one step, in the ``buffer`` of a ``bucket``."""
 
     bucket: Bucket
-    buffer: torch.Tensor | None = None
-    grads: Sequence[torch.Tensor] = ()
-
-    @classmethod
-    def from_gradients(
-        cls, names: Sequence[str], shapes: Sequence[torch.Size], grads: Sequence[torch.Tensor]
-    ) -> Batch:
-        """Returns a batch of the flat gradients ``grads``, as if they formed one bucket."""
-        offsets = accumulate((shape.numel() for shape in shapes), initial=0)
-        return cls(bucket=Bucket(names, shapes, list(pairwise(offsets))), grads=grads)
-
-    @property
-    def nbytes(self) -> int:
-        if self.buffer is not None:
-            return self.buffer.nbytes
-        return sum(grad.nbytes for grad in self.grads)
+    buffer: torch.Tensor
 
     def get_grad(self, position: int) -> torch.Tensor:
         """Returns the flat gradient at ``position``."""
-        if self.buffer is None:
-            return self.grads[position]
         start, stop = self.bucket.spans[position]
         return self.buffer[start:stop]
 
@@ -186,18 +165,16 @@ class Batch:
 
         They may be copies, so call `put_back` after changing them.
         """
-        index = self._get_index(part)
+        index = part.index(self.buffer.device)
         if index is not None:
-            assert self.buffer is not None
             return [self.buffer.index_select(0, index)]
         views = self._get_views(part)
         return [torch.cat(views)] if whole and len(views) > 1 else views
 
     def put_back[Method](self, part: BucketPart[Method], grads: Sequence[torch.Tensor]) -> None:
         """Copies the result of `take` to its place, if it was a copy."""
-        index = self._get_index(part)
+        index = part.index(self.buffer.device)
         if index is not None:
-            assert self.buffer is not None
             self.buffer.index_copy_(0, index, grads[0])
         elif len(grads) == 1:
             views = self._get_views(part)
@@ -206,10 +183,5 @@ class Batch:
                 for view, grad in zip(views, torch.split(grads[0], sizes), strict=True):
                     view.copy_(grad)
 
-    def _get_index[Method](self, part: BucketPart[Method]) -> torch.Tensor | None:
-        return None if self.buffer is None else part.index(self.buffer.device)
-
     def _get_views[Method](self, part: BucketPart[Method]) -> list[torch.Tensor]:
-        if self.buffer is None:
-            return [self.grads[position] for position in part.positions]
         return [self.buffer[start:stop] for start, stop in part.runs]

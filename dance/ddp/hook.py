@@ -142,8 +142,8 @@ def _register_hook(ddp: DistributedDataParallel, state: CompressionState) -> Non
 def compress_hook(state: CompressionState, bucket: GradBucket) -> Future[torch.Tensor]:
     """Replaces the gradients in ``bucket`` by their mean over all ranks, in place.
 
-    It waits for other ranks only at the last bucket of a step with "lowrank" or PowerSGD, and when a policy
-    that learns shares its measurements.
+    It waits for other ranks only at the last bucket of a step with "lowrank" or PowerSGD, at that of the
+    first step after a resume, and when a policy that learns shares its measurements.
 
     If a gradient is not finite at any rank, it becomes NaN at all ranks, with
     everything that was encoded together with it, so that every rank's GradScaler skips the step. Residuals
@@ -178,9 +178,7 @@ def compress_hook(state: CompressionState, bucket: GradBucket) -> Future[torch.T
                 state.mask_vote.add_reduction(future)
         if bucket.is_last():
             _finish_step(state)
-    if (
-        stall is not None and bucket.is_last()
-    ):  # the backward pass then waits for this future, which ends last
+    if stall is not None and bucket.is_last():  # the backward pass waits for this future, which ends last
         future.add_done_callback(lambda _: stall.lap())
     elif stall is not None:
         stall.lap()
@@ -192,7 +190,10 @@ def _reduce_bucket(state: CompressionState, bucket: Bucket, buffer: torch.Tensor
     bucket.order_by_shape(buffer)  # so that results do not depend on memory formats such as channels_last
     batch = Batch(bucket=bucket, buffer=buffer)
     if state.layout.holds_buckets:
-        return state.layout.hold(batch, buffer)
+        state.layout.hold(batch)
+        future: Future[torch.Tensor] = Future(devices=[buffer.device] if buffer.is_cuda else None)
+        future.set_result(buffer)
+        return future
     state.layout.arrived_buckets.append(list(bucket.names))
     futures = reduce_batch(state, batch)
     restore_order = partial(bucket.order_as_parameters, buffer)
@@ -201,14 +202,15 @@ def _reduce_bucket(state: CompressionState, bucket: Bucket, buffer: torch.Tensor
 
 def _finish_step(state: CompressionState) -> None:
     """Sends what has waited for the last bucket: held buckets, and PowerSGD's right factors."""
-    if state.layout.holds_buckets:
-        futures = []
-        for batch in state.layout.regroup():
-            futures.extend(reduce_batch(state, batch))
-        state.layout.release(futures)  # completes the futures of the held buckets once these are done
+    batches = state.layout.regroup() if state.layout.holds_buckets else []
+    futures = [future for batch in batches for future in reduce_batch(state, batch)]
     state.factors.finish()
     if state.uses_low_rank:
         state.low_rank.finish_step()
+    if batches:
+        for future in futures:
+            future.wait()
+        state.layout.release(batches)
     state.end_step()
 
 

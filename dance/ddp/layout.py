@@ -1,31 +1,18 @@
 """`Layout`: which parameters share a bucket in a step. A resumed run needs it to get the same bits.
 
 In the first step of such a run, DDP's buckets are held back until the last one has arrived. Their gradients
-are then rearranged into the saved buckets.
-
-The buckets affect the bits because a codec's blocks span parameters.
+are then copied into the saved buckets, and back once they are reduced. DDP reads no bucket before the hook
+has returned from the last.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
-from itertools import chain
+from itertools import accumulate, chain, pairwise
 
 import torch
-from torch.futures import Future
 
-from dance.ddp.buckets import Batch
-from dance.ddp.futures import run_after
-
-
-@dataclass
-class _HeldBucket:
-    """A bucket that waits for the last one of its step; DDP waits for ``future``."""
-
-    batch: Batch
-    buffer: torch.Tensor
-    future: Future[torch.Tensor]
+from dance.ddp.buckets import Batch, Bucket
 
 
 class Layout:
@@ -39,7 +26,7 @@ class Layout:
         self.buckets: list[list[str]] = []  # of the last step
         self.arrived_buckets: list[list[str]] = []  # in this step, without those that are held
         self._expected_buckets: list[list[str]] = []  # in this step; empty: as DDP has them
-        self._held_buckets: list[_HeldBucket] = []
+        self._held: list[Batch] = []
 
     def expect(self, buckets: Sequence[Sequence[str]]) -> None:
         """Groups the next step like ``buckets``, unless its parameters differ."""
@@ -51,61 +38,43 @@ class Layout:
         """Whether the buckets of this step wait for its last one."""
         return bool(self._expected_buckets)
 
-    def hold(self, batch: Batch, buffer: torch.Tensor) -> Future[torch.Tensor]:
-        """Keeps a bucket until the last one; `release` completes the future."""
-        future: Future[torch.Tensor] = Future(devices=[buffer.device] if buffer.is_cuda else None)
-        self._held_buckets.append(_HeldBucket(batch, buffer, future))
-        return future
+    def hold(self, batch: Batch) -> None:
+        self._held.append(batch)
 
     def regroup(self) -> list[Batch]:
-        """Returns the held gradients in the expected buckets; in DDP's own if the parameters differ."""
-        shapes = {}
-        grads = {}
-        for held_bucket in self._held_buckets:
-            for position, name in enumerate(held_bucket.batch.bucket.names):
-                shapes[name] = held_bucket.batch.bucket.shapes[position]
-                grads[name] = held_bucket.batch.get_grad(position)
-        expected_names = chain.from_iterable(self._expected_buckets)
-        if sorted(grads) != sorted(expected_names):
-            return [held_bucket.batch for held_bucket in self._held_buckets]
-
+        """Returns copies of the held gradients in the expected buckets; in DDP's if the parameters differ."""
+        self._wait_for_gpus()
+        grads = _view_gradients(self._held)
+        buckets = self._expected_buckets
+        if sorted(grads) != sorted(chain.from_iterable(buckets)):
+            buckets = [list(batch.bucket.names) for batch in self._held]
         batches = []
-        for names in self._expected_buckets:
-            batch_shapes = [shapes[name] for name in names]
-            batch_grads = [grads[name] for name in names]
-            batches.append(Batch.from_gradients(names, batch_shapes, batch_grads))
+        for names in buckets:
+            shapes = [grads[name].shape for name in names]
+            spans = list(pairwise(accumulate((shape.numel() for shape in shapes), initial=0)))
+            buffer = torch.cat([grads[name].flatten() for name in names])
+            batches.append(Batch(bucket=Bucket(names, shapes, spans), buffer=buffer))
         return batches
 
-    def release(self, reductions: Sequence[Future[torch.Tensor]]) -> None:
-        """Completes the futures of all held buckets, when their ``reductions`` are done."""
-        held_buckets = self._held_buckets
-        self._held_buckets = []
-        if not held_buckets:
-            return
+    def release(self, batches: Sequence[Batch]) -> None:
+        """Gives DDP's buckets the gradients in the result of `regroup`, which have been reduced."""
+        means = _view_gradients(batches)
+        for name, grad in _view_gradients(self._held).items():
+            grad.copy_(means[name])
+        for batch in self._held:
+            batch.bucket.order_as_parameters(batch.buffer)
+        self._wait_for_gpus()
+        self._held = []
 
-        def reorder() -> None:
-            """Puts the reduced gradients back into the memory order of their parameters."""
-            for held_bucket in held_buckets:
-                held_bucket.batch.bucket.order_as_parameters(held_bucket.buffer)
-
-        def complete(reorder_future: Future[torch.Tensor]) -> None:
-            try:
-                reorder_future.wait()
-            except Exception as error:
-                for held_bucket in held_buckets:
-                    held_bucket.future.set_exception(error)  # type: ignore[arg-type]
-                return
-            for held_bucket in held_buckets:
-                held_bucket.future.set_result(held_bucket.buffer)
-
-        # Any buffer will do as the result: it gives the future its device.
-        reorder_future = run_after(reductions, reorder, result=held_buckets[0].buffer)
-        reorder_future.add_done_callback(complete)
+    def _wait_for_gpus(self) -> None:
+        """The futures of held buckets are complete, so they order no stream."""
+        for device in {batch.buffer.device for batch in self._held if batch.buffer.is_cuda}:
+            torch.cuda.synchronize(device)
 
     def abandon(self) -> None:
         """Drops the buckets of a step that will not end."""
         self.arrived_buckets = []
-        self._held_buckets = []
+        self._held = []
 
     def end_step(self) -> None:
         """Records the buckets that this step has used; the next step takes DDP's as they come."""
@@ -113,3 +82,11 @@ class Layout:
             self.buckets = self.arrived_buckets
         self.arrived_buckets = []
         self._expected_buckets = []
+
+
+def _view_gradients(batches: Sequence[Batch]) -> dict[str, torch.Tensor]:
+    grads = {}
+    for batch in batches:
+        for position, name in enumerate(batch.bucket.names):
+            grads[name] = batch.get_grad(position).view(batch.bucket.shapes[position])
+    return grads

@@ -59,7 +59,7 @@ type _Method = _AsFactors | _BesideFactors | _AsTiles | Codec | Policy
 
 def reduce_batch(state: CompressionState, batch: Batch) -> Futures:
     """Starts the reduction of ``batch``, in place. It ends when the futures do, after the last bucket."""
-    is_small = batch.nbytes < state.min_bytes
+    is_small = batch.buffer.nbytes < state.min_bytes
     settings = (state.codec, state.low_rank.encoding, state.fine_names, is_small)
     parts = batch.bucket.parts(settings, partial(_choose_method, state, batch))
     tile_parts = [part for part in parts if isinstance(part.codec, _AsTiles)]
@@ -81,10 +81,10 @@ def _choose_method(state: CompressionState, batch: Batch, name: str, shape: torc
     if state.world == 1:
         return UNCOMPRESSED
     codec = state.codec_of(name, len(shape))
-    if batch.nbytes < state.min_bytes:
+    if batch.buffer.nbytes < state.min_bytes:
         return codec
     if isinstance(state.codec, LowRankCodec):
-        plain_codec = state.low_rank.encoding.choose_plain_codec(batch.get_grad(0).element_size())
+        plain_codec = state.low_rank.encoding.choose_plain_codec(batch.buffer.element_size())
         if plain_codec is None and name in state.fine_names:
             return codec
         return state.find_rule(name) or plain_codec or _AsTiles()
@@ -100,7 +100,7 @@ def _start_tiles(state: CompressionState, batch: Batch, part: BucketPart[_Method
     [grads] = batch.take(part, whole=True)
     shapes = [batch.bucket.shapes[position] for position in part.positions]
     future = state.start_tiles(part.names, shapes, grads, state.connect(), weight=1.0 / state.world)
-    if batch.buffer is not None and len(part.runs) == 1:  # `take` has returned a view
+    if len(part.runs) == 1:  # `take` has returned a view
         return future
     return run_after([future], partial(batch.put_back, part, [grads]), result=grads)
 

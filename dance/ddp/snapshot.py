@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from itertools import chain
-from typing import Any
+from typing import Any, NotRequired
 
 import torch
 import torch.distributed as dist
@@ -23,11 +23,7 @@ from dance.gradients.mean import MeanSnapshot
 from dance.gradients.migration import convert_replicated
 
 
-class _OptionalEntries(MeanSnapshot, total=False):
-    batch_norm: tuple[NormState]
-
-
-class RankSnapshot(_OptionalEntries):
+class RankSnapshot(MeanSnapshot):
     """The entries of `CompressionState.state_dict`.
 
     `wrap_snapshot` packs them for checkpoint libraries, and `unwrap_snapshot` unpacks them.
@@ -41,6 +37,7 @@ class RankSnapshot(_OptionalEntries):
     layout: list[list[str]]  # the names of the parameters in each bucket
     # The state of the policy that chooses codecs. A tuple keeps checkpoint libraries from flattening it.
     policy: tuple[Mapping[str, Any]] | None
+    batch_norm: NotRequired[tuple[NormState]]
 
 
 def unpack_snapshot(state: object) -> RankSnapshot:

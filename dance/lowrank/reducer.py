@@ -9,7 +9,7 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import TypedDict
+from typing import NotRequired, TypedDict
 
 import torch
 import torch.distributed as dist
@@ -40,15 +40,12 @@ _STEPS_PER_SLIP = 4
 _MIN_OUTLIER_SHARE = 0.25  # of the tiles, for a step to count; single ones are outliers by chance
 
 
-class _OptionalEntries(TypedDict, total=False):
-    wait: float  # only while directions are late
-
-
-class ReducerSnapshot(_OptionalEntries):
+class ReducerSnapshot(TypedDict):
     """The entries of `Reducer.state_dict`, which are equal at all ranks."""
 
     step: int
     bits: float
+    wait: NotRequired[float]  # only while directions are late
     tiles: dict[str, dict[str, torch.Tensor]]  # the fields of each parameter's `TileState`
 
 

@@ -211,7 +211,7 @@ class CandidateCost:
         num_bytes: Sent by the busiest rank, headers included; of normal values, if the size varies.
         cost: None before the link has been measured.
         error: ||decoded - x|| / ||x|| of normal data.
-        fits, chosen, note: Whether it meets the time budget, whether it was chosen, and a remark.
+        fits, chosen: Whether it meets the time budget, and whether it was chosen.
     """
 
     codec: str
@@ -220,7 +220,6 @@ class CandidateCost:
     error: float
     fits: bool
     chosen: bool
-    note: str = ""
 
     @property
     def predicted_s(self) -> float | None:
@@ -263,8 +262,6 @@ def _format_row(row: CandidateCost) -> str:
     line = _align(row.codec, numbers, "yes" if row.fits else "no")
     if row.chosen:
         return f"{line}  <- chosen"
-    if row.note:
-        return f"{line}  ({row.note})"
     return line
 
 

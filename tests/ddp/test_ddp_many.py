@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 import threading
 from functools import partial
+from itertools import accumulate, pairwise
 from types import FrameType
 from typing import Any
 
@@ -16,7 +17,7 @@ from processes import run_once
 from torch.nn.parallel import DistributedDataParallel
 
 import dance
-from dance.ddp.buckets import Batch
+from dance.ddp.buckets import Batch, Bucket
 from dance.ddp.powersgd import LowRank, Matrices
 from dance.ddp.powersgd_settings import PowerSGD
 
@@ -145,8 +146,7 @@ def test_matrices_together_are_what_they_are_alone() -> None:
         assert max(gaps) < 1e-5  # products of matrices may be rounded otherwise
 
 
-@pytest.mark.parametrize("lie", ["bucket", "apart"])
-def test_parts_of_a_bucket_are_taken_and_given_back(lie: str) -> None:
+def test_parts_of_a_bucket_are_taken_and_given_back() -> None:
     random = torch.Generator().manual_seed(0)
     for longest in (3, 2000):  # many short stretches have an index, others are copied
         sizes = torch.randint(1, longest, (40,), generator=random).tolist()
@@ -154,11 +154,8 @@ def test_parts_of_a_bucket_are_taken_and_given_back(lie: str) -> None:
         buffer = torch.rand(sum(sizes), generator=random)
         names = [f"{kind} {k}" for k, kind in enumerate(kinds)]
         pieces = torch.split(buffer, sizes)
-        batch = Batch.from_gradients(
-            names, [each.shape for each in pieces], [each.clone() for each in pieces]
-        )
-        if lie == "bucket":
-            batch = Batch(bucket=batch.bucket, buffer=buffer.clone())
+        spans = list(pairwise(accumulate(sizes, initial=0)))
+        batch = Batch(bucket=Bucket(names, [each.shape for each in pieces], spans), buffer=buffer.clone())
         for whole in (False, True):
             parts = batch.bucket.parts((), lambda name, _: name[0])
             assert sorted(name for part in parts for name in part.names) == sorted(names)
