@@ -1,4 +1,4 @@
-"""A habit of DDP scripts: one rank saves the checkpoint for all."""
+"""Habits of DDP scripts: one rank saves the checkpoint for all, and weights are stored channels last."""
 
 import copy
 import logging
@@ -75,3 +75,30 @@ def test_all_ranks_resume_from_the_snapshot_of_one(habit, codec, saver, world):
         run = partial(on_gpu, run)
     first, *others = run_ranks(run, world)
     assert all(torch.equal(weights, first) for weights in others)
+
+
+def resume_convolutions(rank):
+    def attach():
+        torch.manual_seed(0)
+        model = nn.Sequential(*(nn.Conv2d(8, 8, 3) for _ in range(3))).to(memory_format=torch.channels_last)
+        ddp = nn.parallel.DistributedDataParallel(model, bucket_cap_mb=0.002)
+        return ddp, dance.ddp.attach(ddp, "sign", min_bytes=0)
+
+    def average(ddp, step):
+        images = torch.randn(2, 8, 9, 9, generator=torch.Generator().manual_seed(2 * step + rank))
+        ddp.zero_grad()
+        ddp(images).square().sum().backward()
+        return torch.cat([param.grad.flatten() for param in ddp.parameters()])
+
+    unbroken, state = attach()
+    for step in range(3):
+        average(unbroken, step)
+    assert len(state.layout.buckets) > 1  # whereas a new module begins with one
+    resumed, new_state = attach()
+    new_state.load_state_dict(state.state_dict())
+    for step in (3, 4):
+        assert torch.equal(average(resumed, step), average(unbroken, step))
+
+
+def test_weights_that_are_stored_channels_last_resume_with_the_same_bits():
+    run_ranks(resume_convolutions, 2)
