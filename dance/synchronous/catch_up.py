@@ -261,7 +261,8 @@ class Feeder:
             if not self.is_in_charge:
                 continue
             try:
-                for node in set(members.alive()).difference(members.training()):
+                # This node may have been dropped since it was in charge, and then asks for the state itself.
+                for node in set(members.alive()).difference(members.training(), [members.node]):
                     self._answer(notes, node)
             except RuntimeError:  # the store is gone, and the nodes may meet at a new one
                 notes = members.notes()

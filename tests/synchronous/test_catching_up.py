@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import signal
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 import torch
+import torch.distributed as dist
 from faults import SILENCE_S
 from plain_loop import ALL, Script, check, running, start, train
+from processes import wait_for
 
 from benchmarks.faults.phases import FEEDER, NEWCOMER
+from dance.distributed.members import Meeting, Notes
 from dance.errors import RunEndedError
+from dance.synchronous.catch_up import Feeder
 from dance.synchronous.training_state import TrainingState
 
 pytestmark = pytest.mark.processes
@@ -149,3 +154,17 @@ def test_a_checkpoint_that_is_newer_than_the_run_is_not_given_up(tmp_path):
         start(nodes, 2, replace(script, folder=tmp_path))
         assert "has a checkpoint of step 30" in str(nodes.next(2)[0])
         check(script, nodes.next(*PAIR))
+
+
+def test_a_feeder_that_was_dropped_leaves_its_own_request_to_the_others():
+    """Its thread may be about to look for requests when it resigns, and asks for the state."""
+    meeting = Meeting(dist.HashStore(), timeout_s=SILENCE_S)
+    members = SimpleNamespace(node=0, alive=lambda: ALL, training=lambda: (1,), notes=lambda: Notes(meeting))
+    notes = Notes(meeting)
+    for node in (0, 2):
+        notes.set(f"catch-up/{node}", f"stream of node {node}")
+    feeder = Feeder(members, SimpleNamespace(journal_nbytes=0))
+    feeder.is_in_charge = True
+    wait_for(lambda: notes.take("stream of node 2"))
+    feeder.close()
+    assert notes.take("catch-up/0") == b"stream of node 0"
