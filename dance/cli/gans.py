@@ -77,12 +77,17 @@ def _train_invited(file: Path, config: RunConfig, explicit_settings: Collection[
     """Connects the hub or site whose invitation is `file`, and trains there; returns the exit code."""
     if under_torchrun():
         raise ValueError("--invitation starts its own processes; run it without torchrun")
-    from dance.gan.builtin.launch.invited import make_job
-    from dance.sites import invitation, running
+    from dance.gan.builtin.launch.invited import TrainParty
+    from dance.sites import running
 
     running.before_torch()
-    job = make_job(config, explicit_settings, invitation.read(file))
-    return running.run(file, job, wait_s=config.timeout)
+    party = TrainParty(file, config, explicit_settings, _train_invited_node)
+    return EXIT_INTERRUPTED if party.take_part(config.timeout) else 0
+
+
+def _train_invited_node(config: RunConfig, explicit_settings: Collection[str]) -> None:
+    if _run_training(config, explicit_settings) == EXIT_INTERRUPTED:
+        raise KeyboardInterrupt
 
 
 def compare(arguments: list[str]) -> int:

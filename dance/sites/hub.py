@@ -20,6 +20,7 @@ from typing import Any
 
 import asyncssh
 
+from dance.base.launch import EXIT_INTERRUPTED
 from dance.errors import DanceError
 from dance.sites import invitation as invitations
 from dance.sites.dialing import CONNECT_S
@@ -241,7 +242,7 @@ class Hub(End):
         plan = Plan(
             ranks=ranks, withdrawn=withdrawn, settings=settings, resumes=self.job.resumes, started=started
         )
-        plan = replace(plan, closed=self._is_closed())
+        plan = replace(plan, closed=self._is_closed(), stopped=self.code == EXIT_INTERRUPTED)
         writers = [newcomer] if newcomer else []
         if plan != self.plan:
             writers = list(self._listeners.values())

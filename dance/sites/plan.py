@@ -32,6 +32,8 @@ class Plan:
     started: bool = False
     closed: bool = False
     """Whether the program has formed its process group and cannot regroup."""
+    stopped: bool = False
+    """Whether Ctrl-C or another signal has stopped the hub."""
 
     def ranks_of(self, name: str) -> list[int]:
         return [rank for rank, site in enumerate(self.ranks) if site == name]
@@ -64,7 +66,7 @@ class Plan:
 
 
 class Job:
-    """The program of `dance join`; `dance fit` and `dance train` have subclasses.
+    """The program of `dance join`; `dance fit` and `dance train` share a subclass.
 
     Args:
         command: The command line of each rank. Without one the ranks run the module that `begin` names.
@@ -98,6 +100,10 @@ class Job:
     def check(self, plan: Plan) -> None:
         """Raises ValueError or DanceError if this site cannot, or must not, take part."""
         plan.read_settings("join", ())
+
+    def awaits_hub(self, folder: Path) -> bool:
+        """Returns whether this site stays after the hub was stopped; ``folder`` is that of `begin`."""
+        return True
 
     def begin(self, plan: Plan, folder: Path) -> Sequence[str]:
         """Returns ``-m MODULE`` and its arguments for the ranks; ``folder`` is private and temporary."""

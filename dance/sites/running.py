@@ -28,6 +28,7 @@ from dance.sites.plan import Job, Plan
 from dance.sites.site import Site
 from dance.sites.tunnel import End, say
 
+WAIT_S = 1800.0  # of a site for the hub
 _POLL_S = 0.05
 _SILENT_S = 2.0  # before the hub reports the sites that it waits for
 # How long an end stays open after its ranks have ended: a send returns once the tunnel has the bytes.
@@ -40,7 +41,7 @@ class _NewPlanError(Exception):
     """The ranks of this site must be started again."""
 
 
-def run(path: Path, job: Job, *, wait_s: float = 1800.0) -> int:
+def run(path: Path, job: Job, *, wait_s: float = WAIT_S) -> int:
     """Takes part in a run with the invitation in ``path``; returns the exit code of this site's ranks.
 
     Args:
@@ -50,7 +51,7 @@ def run(path: Path, job: Job, *, wait_s: float = 1800.0) -> int:
 
     Raises:
         ValueError: ``path`` holds no invitation, or the job refuses the hub's settings.
-        DanceError: The invitation is refused or in use, or the hub was not reached in time.
+        DanceError: The invitation is refused or in use, or the hub was stopped or not reached in time.
         UnavailableError: The system is not Linux.
     """
     if not hasattr(socket, "TCP_USER_TIMEOUT") or not os.path.isdir("/proc/self/fd"):
@@ -76,12 +77,22 @@ def run(path: Path, job: Job, *, wait_s: float = 1800.0) -> int:
             if isinstance(end, Hub):  # imports torch while its ranks do; their connections wait meanwhile
                 before_torch()
                 threading.Thread(target=_start_store, args=(end,), name="dance-store").start()
-            while (code := end.code) is None:
-                end.code = _run_ranks(end, _wait_for_start(end), path)
-            until_s = time.monotonic() + (_DRAIN_FAILED_S if code else max(_DRAIN_S, end.patience_s))
-            while end.is_needed() and time.monotonic() < until_s:
-                time.sleep(_POLL_S)
+            try:
+                while (code := end.code) is None:
+                    end.code = _run_ranks(end, _wait_for_start(end), path)
+            except KeyboardInterrupt:  # while no rank runs
+                end.code = launch.EXIT_INTERRUPTED
+                _drain(end)
+                raise
+            _drain(end)
             return code
+
+
+def _drain(end: End) -> None:
+    """Meanwhile the hub also tells the sites if it was stopped."""
+    until_s = time.monotonic() + (_DRAIN_FAILED_S if end.code else max(_DRAIN_S, end.patience_s))
+    while end.is_needed() and time.monotonic() < until_s:
+        time.sleep(_POLL_S)
 
 
 def _choose_socket_folder() -> str:
@@ -151,6 +162,10 @@ def _wait_for_start(end: End) -> Plan:
 def _get_plan(end: End) -> Plan:
     if end.error is not None:
         raise end.error
+    if end.plan.stopped and not end.job.awaits_hub(end.folder):
+        raise DanceError(
+            "the hub was stopped before the training began; repeat this command for its next run"
+        )
     return end.plan
 
 

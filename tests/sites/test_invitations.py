@@ -20,7 +20,7 @@ from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.named_settings import setting_types
 from dance.gan.builtin.config.settings import CODEC_KINDS
 from dance.gan.builtin.launch.hub_settings import INVITED_SETTINGS
-from dance.gan.builtin.launch.invited import HubJob, SiteJob, make_job
+from dance.gan.builtin.launch.invited import TrainParty
 from dance.gan.one_shot.private.masks import Masks, sum_masked
 from dance.sites import invitation
 from dance.sites.plan import Plan
@@ -175,17 +175,19 @@ def test_messages_name_the_sites(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 # ---- settings ----------------------------------------------------------------------------------------------
 
 
-def hub_plan(**settings: Any) -> Plan:
+def party(name: str, **settings: Any) -> TrainParty:
     files = invitation.create(Path(f"keys-{len([*Path().iterdir()])}"), ADDRESS, ["a", "b", "c"], {})
-    job, ranks = (
-        HubJob(RunConfig(**settings), settings, invitation.read(files["hub"])),
-        ["hub", "a", "b", "c"],
-    )
-    return Plan.parse(Plan(ranks=ranks, settings=job.settings(ranks)).line())
+    return TrainParty(files[name], RunConfig(**settings), settings, print)
 
 
-def site(**settings: Any) -> SiteJob:
-    return SiteJob(RunConfig(data="photos", **settings), {"data", *settings})
+def hub_plan(**settings: Any) -> Plan:
+    ranks = ["hub", "a", "b", "c"]
+    return Plan.parse(Plan(ranks=ranks, settings=party("hub", **settings).settings(ranks)).line())
+
+
+def site(**settings: Any) -> TrainParty:
+    Path("photos").mkdir(exist_ok=True)
+    return party("a", data="photos", **settings)
 
 
 def test_a_site_takes_no_free_text_that_could_be_a_path() -> None:
@@ -204,8 +206,7 @@ def test_a_site_with_another_program_is_told_the_hubs(settings: dict[str, Any], 
 
 
 def test_the_hub_says_that_it_ignores_the_number_of_nodes(capfd: pytest.CaptureFixture[str]) -> None:
-    hub = invitation.read(invitation.create(Path("keys"), ADDRESS, ["a", "b"], {})["hub"])
-    job = make_job(RunConfig(d_nodes=5), ["d_nodes"], hub)
+    job = party("hub", d_nodes=5)
     assert job.settings(["hub", "a", "b"])["train"]["d_nodes"] == 2
     assert "--d-nodes has no effect" in "".join(capfd.readouterr())
 
@@ -284,8 +285,7 @@ def test_the_hub_cannot_make_a_site_spend_epsilon_twice(tmp_path: Path) -> None:
 def test_a_hub_with_images_trains_on_them(folders: list[str], nodes: int) -> None:
     for name in folders:
         Path("photos", name).mkdir(parents=True)
-    hub = invitation.read(invitation.create(Path(), ADDRESS, ["a", "b"], {})["hub"])
-    assert make_job(RunConfig(data="photos"), {"data"}, hub).num_ranks("hub", 1) == nodes
+    assert party("hub", data="photos").num_ranks("hub", 1) == nodes
 
 
 @pytest.mark.parametrize("other", ["cats/0.png", "0.png", "README.txt"])
@@ -293,9 +293,8 @@ def test_a_hub_does_not_train_on_its_test_images(other: str) -> None:
     for path in (Path("photos/test/0.png"), Path("photos", other)):
         path.parent.mkdir(parents=True, exist_ok=True)
         path.touch()
-    hub = invitation.read(invitation.create(Path(), ADDRESS, ["a", "b"], {})["hub"])
     with pytest.raises(ValueError, match=f"photos/{Path(other).parts[0]} .*photos/train"):
-        make_job(RunConfig(data="photos"), {"data"}, hub)
+        party("hub", data="photos")
 
 
 # ---- secure sums -------------------------------------------------------------------------------------------

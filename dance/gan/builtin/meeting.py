@@ -30,6 +30,7 @@ from dance.gan.builtin.output.commands import RUN
 from dance.gan.builtin.process import say
 from dance.gan.builtin.stopping import Stop
 from dance.gan.common.meeting import Meeting
+from dance.gan.common.ranks import note_begun
 
 SILENT_S = 10.0  # without a sign of life, after which nobody waits for a node that is not needed
 _BEAT_S = 0.5
@@ -106,6 +107,7 @@ class RunMeeting(Meeting):
         self.is_returning = self.read("begun") is not None
         self.is_needed = not self.is_returning
         threading.Thread(target=self._watch, name="dance-meeting", daemon=True).start()
+        note_begun()
         self.gather(None)  # A refusal would close the plan, and a node without it would wait for the next.
         versions = self._collect("version")
         if len(set(versions.values())) > 1:

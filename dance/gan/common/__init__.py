@@ -9,6 +9,7 @@ trained, stored           a trained generator, and its export; the file in which
 devices, torch_defaults   the flag --device; torch's global settings and seeds for a block of code
 settings                  flags, their refusals, and the names of a run's subfolders
 ranks                     the launch of the processes of one machine, and their work
+invited                   a party of a run with invitations, and how it takes the hub's settings
 meeting, notices          how the processes of a run meet, and what they tell each other at its store
 rows                      joins the results of a loop with large temporary tensors
 """

@@ -18,6 +18,7 @@ from typing import Any
 
 from dance.base import launch
 from dance.base.forking import launch_here
+from dance.base.site_names import FOLDER_VARIABLE, add_site_names, is_invited
 from dance.base.transcript import say
 from dance.base.write_text import make_stdout_lenient
 from dance.errors import DanceError, NonFiniteError, PeerError
@@ -25,6 +26,7 @@ from dance.gan.common.devices import choose_device
 
 Work = Callable[[], object]
 MAX_RESTARTS = 3  # of a process that the system has killed
+BEGUN_FILE = "begun"  # in the private folder of an invited party
 
 
 def launch_ranks(
@@ -55,14 +57,18 @@ def launch_ranks(
 def write_work(work: Work, private_folder: Path, preload: Work | None = None) -> list[str]:
     """Returns Python's arguments for a rank. Raises PicklingError if the work cannot reach it."""
     import cloudpickle
-    from torch import nn
-    from torch.nn.utils import parametrize
+
+    nn = sys.modules.get("torch.nn")  # A site's launcher need not import torch, and then has no modules.
 
     class Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # it has no type hints
         """Pickles lambdas and the classes of a script by value, and layers with parametrizations too."""
 
         def reducer_override(self, value: Any) -> Any:
-            if isinstance(value, nn.Module) and parametrize.is_parametrized(value):
+            if (
+                nn is not None
+                and isinstance(value, nn.Module)
+                and nn.utils.parametrize.is_parametrized(value)
+            ):
                 return object.__new__, (type(value),), vars(value)  # Its own method refuses.
             return super().reducer_override(value)
 
@@ -74,6 +80,12 @@ def write_work(work: Work, private_folder: Path, preload: Work | None = None) ->
         except (TypeError, RuntimeError) as error:
             raise pickle.PicklingError(error) from error
     return ["-m", __name__, str(path)]
+
+
+def note_begun() -> None:
+    """From now on this rank decides what to do if the hub is stopped. Until then its launcher ends it."""
+    if is_invited():
+        Path(os.environ[FOLDER_VARIABLE], BEGUN_FILE).touch()
 
 
 def import_modules(names: Sequence[str]) -> None:
@@ -104,11 +116,11 @@ def _find_exit_code(work: Work) -> int:
             work()
     except KeyboardInterrupt:
         return launch.EXIT_INTERRUPTED
-    except (DanceError, ValueError) as error:
+    except (DanceError, ValueError, OSError) as error:
         if os.environ.get("DANCE_TRACEBACK", "") not in ("", "0"):
             raise
         if str(error) != str(error.__cause__) or not isinstance(error.__cause__, PeerError):
-            say(f"dance: node {os.environ['RANK']}: {error}", to_stderr=True)
+            say(add_site_names(f"dance: node {os.environ['RANK']}: {error}"), to_stderr=True)
         if isinstance(error, PeerError):
             return launch.EXIT_PEERS_LOST
         return launch.EXIT_DIVERGED if isinstance(error, NonFiniteError) else 1

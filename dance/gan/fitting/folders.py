@@ -37,8 +37,6 @@ class SiteFolder:
     def adopt(self, config: FitConfig) -> SiteFolder:
         """Returns the folder under the settings of a hub."""
         index = self.index
-        if config.labels and not index.class_names:
-            index = self.survey.make_index(has_labels=True)
         if index.unit == HOUNSFIELD:
             index = replace(index, value_range=config.ct_window)
         if not index.has_background:  # only a run that has begun is not refused, and it goes on as it began

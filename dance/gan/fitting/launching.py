@@ -13,7 +13,7 @@ from dance.gan.common.devices import check_device
 from dance.gan.fitting.config import FitConfig
 from dance.gan.fitting.folders import check_masks, name_sites, read_folders
 from dance.gan.fitting.logs import log_launcher
-from dance.gan.fitting.preview import view_site, write_page, write_table
+from dance.gan.fitting.preview import view_site, write_table, write_views
 from dance.gan.fitting.sources import open_sources
 
 
@@ -115,4 +115,4 @@ def _show_folders(config: FitConfig) -> None:
         if path := write_table(config, folder):
             say(f"  to correct any of this, edit {path}, and give it in place of the folder")
     check_masks(config, folders, None)  # after the tables, in which that can be settled
-    say(f"nothing was trained or sent; look at {write_page(config, views)}")
+    say(f"nothing was trained or sent; look at {write_views(config, views)}")

@@ -17,7 +17,7 @@ from dance.gan.common.settings import PRIVATE
 from dance.gan.fitting.config import FitConfig
 from dance.gan.fitting.folders import SiteFolder, name_sites, read_folders
 from dance.gan.fitting.preparing import Work, find_earlier_run, prepare_machine, resume_site
-from dance.gan.fitting.preview import view_site, write_page
+from dance.gan.fitting.preview import write_page
 from dance.gan.fitting.rank import preload, run_rank
 from dance.gan.styled.legend import join_classes
 from dance.gan.styled.runs import RunInfo
@@ -51,7 +51,7 @@ def run_locally(config: FitConfig, open_log: Callable[[], None]) -> bool:
     work = Work(config, run_names, indexes, config.evaluate, config.masks, networks)
     with lock_folder(Path(config.out), uuid.uuid4().hex):
         open_log()
-        page = write_page(config, [view_site(config, folder) for folder in shown_folders])
+        page = write_page(config, shown_folders)
         say(f"how the folders were read, and what leaves each site: {page}")
         return launch_ranks(
             partial(run_rank, work),

@@ -99,7 +99,11 @@ def view_site(config: FitConfig, folder: SiteFolder) -> SiteView:
     )
 
 
-def write_page(config: FitConfig, views: Sequence[SiteView]) -> Path:
+def write_page(config: FitConfig, folders: Sequence[SiteFolder]) -> Path:
+    return write_views(config, [view_site(config, folder) for folder in folders])
+
+
+def write_views(config: FitConfig, views: Sequence[SiteView]) -> Path:
     path = Path(config.out, PRIVATE, _PAGE)
     content = (
         "This page shows real images, until a run in this folder replaces it."

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-import time
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
@@ -12,6 +12,7 @@ from dance.base.transcript import say
 from dance.distributed.members import Members, Notes
 from dance.errors import PeerError
 from dance.gan.attached import AttachedGan
+from dance.gan.common.ranks import note_begun
 from dance.gan.common.settings import BEST
 from dance.gan.fitting.annotating import Annotator
 from dance.gan.fitting.config import FitConfig
@@ -24,7 +25,6 @@ from dance.gan.styled import Generator
 from dance.gan.styled.runs import WEIGHTS, RunInfo
 
 _EVALUATION_STEPS = 400
-_SILENCE_S = 60.0
 
 
 class Progress:
@@ -53,8 +53,10 @@ class Progress:
             if site is None
             else SiteScoring(gan, config, info, site, annotator, traffic)
         )
-        self._steps = progress.Progress("fit", config.steps, done=gan.step)
-        self._line_s = time.monotonic()
+        self._shows_steps = site is None or config.invitation is not None  # once for each terminal
+        self._steps = progress.Progress("fit", config.steps, done=gan.step, report=say)
+        self._bar = ExitStack()
+        self._has_stepped = False
         gan.register_for_checkpointing(traffic=traffic)
         if site is None and gan.step == 0 and (self._out / WEIGHTS).exists():
             raise ValueError(
@@ -62,9 +64,12 @@ class Progress:
             )
 
     def __enter__(self) -> Progress:
+        if self._shows_steps:
+            self._bar.enter_context(self._steps)
         return self
 
     def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        self._bar.close()
         if self._site is None and self._gan.step > 0:
             self._save(self._out)
         if error_type is not None:
@@ -95,33 +100,33 @@ class Progress:
             )
 
     def end_step(self) -> None:
-        """Prints a line if an epoch takes long."""
-        if time.monotonic() > self._line_s + _SILENCE_S:
-            self._print_line()
+        if not self._has_stepped:
+            self._has_stepped = True
+            note_begun()
+        if self._shows_steps:
+            self._steps.update(self._gan.step, note=self._describe_step())
 
     def end_epoch(self) -> None:
         step = self._gan.step
-        if step == 1 < self._config.steps:  # it says little about the speed
-            self._steps = progress.Progress("fit", self._config.steps, done=step)
+        if step == 1 < self._config.steps:
             return
         if self._site is None:
             self._save(self._out)
-        self._print_line()
+        else:
+            self._site.record.write()
+        if self._shows_steps:
+            self._print_line()
         if step % _EVALUATION_STEPS == 0 and step < self._config.steps:
             self._scoring.score()
-            self._line_s = time.monotonic()
+
+    def _describe_step(self) -> str:
+        return f"step {self._gan.step} of {self._config.steps}"
 
     def _print_line(self) -> None:
-        self._line_s = time.monotonic()
-        if self._site is not None:
-            self._site.record.write()
-        if self._site is not None and self._config.invitation is None:
-            return
         self._steps.done = self._gan.step
-        steps = self._steps.describe(f"step {self._gan.step} of {self._config.steps}")
         stats = self._gan.stats()
         sites = describe_sites([site.name for site in self._info.sites], stats["nodes"], stats["step_shares"])
-        say(f"{steps}; {sites}")
+        say(f"{self._steps.describe(self._describe_step())}; {sites}")
 
     def _save(self, folder: Path) -> None:
         save_generator(folder, copy.deepcopy(self._average).cpu(), self._info, self._gan.step)

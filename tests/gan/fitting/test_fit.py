@@ -181,10 +181,14 @@ def test_a_site_without_weights_does_not_connect(discs, networks, monkeypatch, n
 
 
 def test_a_site_refuses_settings_that_contradict_it_or_name_its_files(discs):
-    from dance.gan.fitting.invited import _FitJob
+    from dance.gan.fitting.invited import FitParty
     from dance.sites.plan import Plan
 
-    site = _FitJob(FitConfig(folders=("red",), invitation="a", image_size=32), "a", {"image_size"})
+    def make_site(folder, flags, **settings):
+        return FitParty(Path("a.invitation"), FitConfig(folders=(folder,), invitation="a", **settings), flags)
+
+    main(["invite", "127.0.0.1:29500", "a"])
+    site = make_site("red", {"image_size"}, image_size=32)
     settings = site.settings([])["fit"]
     site.check(Plan(settings={"fit": settings | {"steps": 5}}))
     for change, words in (
@@ -200,9 +204,7 @@ def test_a_site_refuses_settings_that_contradict_it_or_name_its_files(discs):
         site.check(Plan())
     for flag, value in (("mirror", True), ("image_size", 32)):
         with pytest.raises(ValueError, match=f"the hub's run has {value}"):
-            _FitJob(FitConfig(folders=("red",), invitation="a"), "a", {flag}).check(
-                Plan(settings={"fit": settings | {flag: value}})
-            )
+            make_site("red", {flag}).check(Plan(settings={"fit": settings | {flag: value}}))
     for patient in ("P01", "P02", "P03"):
         write_discs(Path("ward", patient), COLOURS["red"], 1)
     for name in ("Miller_Anna", "Okafor_Ben"):
@@ -210,8 +212,8 @@ def test_a_site_refuses_settings_that_contradict_it_or_name_its_files(discs):
     labelled = Plan(settings={"fit": settings | {"labels": True}})
     for folder, flags in (("ward", ()), ("named", ()), ("named", {"labels"})):
         with pytest.raises(ValueError, match="pass --labels here too"):
-            _FitJob(FitConfig(folders=(folder,), invitation="a"), "a", flags).check(labelled)
-    _FitJob(FitConfig(folders=("named",), invitation="a", labels=True), "a", {"labels"}).check(labelled)
+            make_site(folder, flags).check(labelled)
+    make_site("named", {"labels"}, labels=True).check(labelled)
 
 
 @pytest.mark.slow

@@ -39,6 +39,16 @@ def die(*_):
 
 meeting.{function} = die
 """
+IS_INTERRUPTED = """
+import signal, time
+from dance.gan.fitting import meeting, training
+
+def interrupt(*_, **__):
+    os.kill(os.getppid(), signal.SIGINT)
+    time.sleep(1000)
+
+{statement}
+"""
 CONVERTS_LONG = """
 import time
 from dance.gan.fitting.site import Site
@@ -127,6 +137,27 @@ def test_a_hub_that_dies_before_the_first_step_returns_to_the_run_of_its_sites(s
     assert start("hub", HUB_FLAGS, RETURNS).wait(HANGS_S) == 0, read_logs()
     assert site.wait(HANGS_S) == 0, read_logs()
     assert json.loads(Path("runs/fit/fit.json").read_text())["number"] == int(Path("converts").read_text())
+
+
+@pytest.mark.parametrize(
+    "statement",
+    ["interrupt()", "meeting._join_classes = interrupt", "training.Progress = interrupt"],
+    ids=["importing", "meeting", "attached"],
+)
+def test_ctrl_c_at_the_hub_before_the_first_step_ends_its_sites(start, statement):
+    invite("a")
+    site = start("a", "discs --out at-a")
+    assert start("hub", HUB_FLAGS, IS_INTERRUPTED.format(statement=statement)).wait(HANGS_S) == 130
+    assert site.wait(HANGS_S) == 1, read_logs()
+    assert "the hub was stopped before the training began" in Path("a.log").read_text()
+
+
+def test_sites_that_have_trained_await_a_hub_that_was_interrupted(start):
+    invite("a")
+    site = start("a", "discs --out at-a")
+    code = IS_INTERRUPTED.format(statement="training.Progress.end_epoch = interrupt")
+    assert start("hub", HUB_FLAGS, code).wait(HANGS_S) == 130
+    assert start("hub", HUB_FLAGS).wait(HANGS_S) == site.wait(HANGS_S) == 0, read_logs()
 
 
 def test_a_site_that_orders_the_style_of_another_is_named_and_the_run_goes_on(start):

@@ -1,7 +1,4 @@
-"""`dance train --invitation`: the hub's settings reach the other parties as data, through an allow-list.
-
-The run plan holds the `INVITED_SETTINGS` and, in `ranks`, the site of each node. A `Job` checks the plan,
-and gives the command line of its machine's nodes. G-Nodes run at the hub.
+"""`dance train --invitation`: the hub's run, and the conditions of a site. Each site is one D-Node.
 
 This module must not import torch: the command first sets variables that torch reads on import.
 """
@@ -10,12 +7,13 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-from dance.base.files import write_atomic
+from dance.base.files import write_file
 from dance.base.read_text import read_json
 from dance.errors import DanceError
 from dance.gan.builtin.config import AUTO, RunConfig
@@ -23,37 +21,64 @@ from dance.gan.builtin.config.named_settings import list_given, list_settings
 from dance.gan.builtin.config.validation import validate
 from dance.gan.builtin.launch.hub_settings import INVITED_SETTINGS, follow_hub
 from dance.gan.builtin.output.files import SITES
-from dance.gan.common.ranks import MAX_RESTARTS
+from dance.gan.common.invited import Party
+from dance.gan.common.ranks import MAX_RESTARTS, Work
 from dance.gan.common.settings import refusal
-from dance.sites.invitation import HUB, Invitation
-from dance.sites.plan import Job, Plan
+from dance.sites.invitation import HUB
+from dance.sites.plan import Plan
 from dance.sites.tunnel import say
 
 _TRAIN_FOLDER_NAME = re.compile(r"(?<![a-z])(?:train|training|trn)(?![a-z])", re.IGNORECASE)
 
 
-def make_job(config: RunConfig, named: Collection[str], invitation: Invitation) -> Job:
-    """Returns the job of the hub or of a site. Raises ValueError for flags that do not suit invitations."""
-    if config.simulate:
-        raise refusal("simulate", "a simulated run has no sites; drop it, or --invitation")
-    if "partition" in named and config.partition != "folders":
-        raise refusal("partition", "each site trains on its own images; drop it")
-    if "d_nodes" in named and invitation.is_hub:
-        say("warning: --d-nodes has no effect at the hub: each invited site is one node")
-    if "data" in named and not Path(config.data).is_dir():
-        raise refusal("data", f"expected the folder of this site's images, got {config.data}")
-    return HubJob(config, named, invitation) if invitation.is_hub else SiteJob(config, named)
+class TrainParty(Party[RunConfig]):
+    """The hub runs node 0, and a D-Node if its ``data`` has images.
 
+    Args:
+        path: The invitation.
+        config: The settings as they were given.
+        named: Their names, as for `run`.
+        train_node: The work of a rank, which takes its config and the names of all settings.
 
-class HubJob(Job):
-    """Decides the settings. It runs node 0, and a node that trains if its ``data`` has images."""
+    Raises:
+        ValueError: A flag does not suit invitations.
+    """
 
-    def __init__(self, config: RunConfig, named: Collection[str], invitation: Invitation) -> None:
+    program = "train"
+    hub_settings = INVITED_SETTINGS
+
+    def __init__(
+        self,
+        path: Path,
+        config: RunConfig,
+        named: Collection[str],
+        train_node: Callable[[RunConfig, Collection[str]], None],
+    ) -> None:
+        super().__init__(path)
+        if config.simulate:
+            raise refusal("simulate", "a simulated run has no sites; drop it, or --invitation")
+        if "partition" in named and config.partition != "folders":
+            raise refusal("partition", "each site trains on its own images; drop it")
+        if "data" in named and not Path(config.data).is_dir():
+            raise refusal("data", f"expected the folder of this site's images, got {config.data}")
+        if "data" not in named and not self.invitation.is_hub:
+            raise refusal("data", "a site needs the folder of its images, for example --data photos")
+        self._train_node = train_node
+        self._explicit = list_given(config, named)
+        self._has_spent_epsilon = False
+        self._earlier_checkpoints: set[Path] | None = None
+        self._config = replace(config, partition="folders")
+        if self.invitation.is_hub:
+            self._decide_run(config, named)
+
+    def _decide_run(self, config: RunConfig, named: Collection[str]) -> None:
         from dance.gan.builtin.launch.resolving import resolve  # it needs torch
 
+        if "d_nodes" in named:
+            say("warning: --d-nodes has no effect at the hub: each invited site is one node")
         named = set(named) - {"d_nodes"}
         has_images = "data" in named and _has_training_images(Path(config.data))
-        num_d_nodes = len(invitation.keys) - 1 + has_images  # One key is the hub's.
+        num_d_nodes = len(self.invitation.keys) - 1 + has_images  # One key is the hub's.
         data = config.data if "data" in named else "sites"  # That folder does not exist.
         new_run = replace(config, d_nodes=num_d_nodes, partition="folders", data=data, resume=None)
         resolution = resolve(new_run, named, choose=True)
@@ -69,78 +94,43 @@ class HubJob(Job):
             raise refusal("resume", f"{folder} has no {SITES}; give the folder of a run with invitations")
         self._config = config = replace(resolution.config, out=str(resolution.config.folder))
         validate(config)
-        self._earlier_names: set[str] | None = None
-        self._num_hub_ranks = self.earlier.count(HUB) or config.has_hub + has_images
+        self.num_hub_ranks = self.earlier.count(HUB) or config.has_hub + has_images
         if config.algorithm == "standalone":
             raise refusal("algorithm", f"{config.algorithm} trains on one machine")
-        if self._num_hub_ranks == 0:
+        if self.num_hub_ranks == 0:
             raise refusal("algorithm", f"{config.algorithm} has no hub, so node 0 needs --data")
         self.grows = config.is_resizable
-        self.restarts = 0 if config.is_private else MAX_RESTARTS
         if resolution.reason:
             say(resolution.reason)
 
-    def num_ranks(self, name: str, invited: int) -> int:
-        """Returns the number of nodes at the site `name`, whatever its invitation allows."""
-        return self._num_hub_ranks if name == HUB else 1
+    def list_settings(self, ranks: Sequence[str]) -> Mapping[str, Any]:
+        return list_settings(replace(self._config, d_nodes=len(ranks) - self._config.has_hub))
 
-    def settings(self, ranks: Sequence[str]) -> Mapping[str, Mapping[str, Any]]:
-        """Returns the settings that are sent to all sites."""
-        settings = list_settings(self._make_config(ranks))
-        return {"train": {name: value for name, value in settings.items() if name in INVITED_SETTINGS}}
-
-    def check(self, plan: Plan) -> None:
-        """Accepts every plan: the hub has made it."""
-
-    def begin(self, plan: Plan, folder: Path) -> Sequence[str]:
-        """Records the site of each node in the run's folder, and returns the command line of the nodes."""
-        config = self._make_config(plan.ranks)
-        config.folder.mkdir(parents=True, exist_ok=True)
-        sites_json = json.dumps(plan.ranks, ensure_ascii=False) + "\n"
-        write_atomic(config.folder / SITES, sites_json.encode())
-        # When a site joins, all nodes start again. A run that has begun has a folder among the checkpoints.
-        saved_names = {path.name for path in config.folder.glob("checkpoints/*")}
-        if self._earlier_names is None:
-            self._earlier_names = saved_names
-        elif saved_names - self._earlier_names:
-            config = replace(config, resume=AUTO)
-        return _prepare_command(config, folder)
-
-    def _make_config(self, ranks: Sequence[str]) -> RunConfig:
-        """Returns the config for a run with so many nodes."""
-        return replace(self._config, d_nodes=len(ranks) - self._config.has_hub)
-
-
-class SiteJob(Job):
-    """Runs one node with the hub's settings, unless they contradict those that the site's owner has given."""
-
-    def __init__(self, config: RunConfig, named: Collection[str]) -> None:
-        if "data" not in named:
-            raise refusal("data", "a site needs the folder of its images, for example --data photos")
-        self._config = replace(config, partition="folders")
-        self._explicit = list_given(config, named)
-        self._has_spent_epsilon = False
-
-    def num_ranks(self, name: str, invited: int) -> int:
-        return 1
-
-    def check(self, plan: Plan) -> None:
-        """Raises an error if the site rejects the hub's settings, or has already trained in a private run."""
-        self.config_for(plan)
+    def follow(self, settings: Mapping[str, Any]) -> RunConfig:
+        if self.invitation.is_hub:
+            return replace(self._config, d_nodes=settings["d_nodes"])
         if self._has_spent_epsilon:
             raise DanceError("the hub has begun another run, which spends more epsilon; start again")
+        return follow_hub(self._config, self._explicit, settings)
 
-    def begin(self, plan: Plan, folder: Path) -> Sequence[str]:
-        """Returns the command line of the node. A private run is not restarted, as that would spend more."""
-        config = self.config_for(plan)
+    def make_work(self, config: RunConfig, plan: Plan) -> Work:
+        """A private run is not restarted, as that would spend more."""
         self._has_spent_epsilon = config.is_private
-        self.restarts = 0 if self._has_spent_epsilon else MAX_RESTARTS
-        return _prepare_command(config, folder)
+        self.restarts = 0 if config.is_private else MAX_RESTARTS
+        if self.invitation.is_hub:
+            write_file(config.folder / SITES, (json.dumps(plan.ranks, ensure_ascii=False) + "\n").encode())
+            if self._has_saved():  # When a site joins, all nodes start again.
+                config = replace(config, resume=AUTO)
+        elif plan.resumes:
+            config = replace(config, resume=config.resume or AUTO)
+        return partial(self._train_node, config, set(list_settings(config)))
 
-    def config_for(self, plan: Plan) -> RunConfig:
-        """Returns the settings of this site's node. Raises ValueError if it rejects one of the hub's."""
-        config = follow_hub(self._config, self._explicit, plan.read_settings("train", INVITED_SETTINGS))
-        return replace(config, resume=config.resume or (AUTO if plan.resumes else None))
+    def _has_saved(self) -> bool:
+        """Returns whether the run has got a new folder among the checkpoints since the first call."""
+        checkpoints = set(self._config.folder.glob("checkpoints/*"))
+        if self._earlier_checkpoints is None:
+            self._earlier_checkpoints = checkpoints
+        return not checkpoints <= self._earlier_checkpoints
 
 
 def _has_training_images(root: Path) -> bool:
@@ -161,10 +151,3 @@ def _has_training_images(root: Path) -> bool:
                 f"trains on into {root / 'train'}, and other files elsewhere",
             )
     return True
-
-
-def _prepare_command(config: RunConfig, folder: Path) -> list[str]:
-    """Writes the config into a temporary folder, and returns Python's arguments for training with it."""
-    file = folder / "settings.json"
-    file.write_text(json.dumps(config.to_json()))
-    return ["-m", "dance", "train", "--config", str(file)]
