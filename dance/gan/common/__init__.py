@@ -11,5 +11,6 @@ settings                  flags, their refusals, and the names of a run's subfol
 ranks                     the launch of the processes of one machine, and their work
 invited                   a party of a run with invitations, and how it takes the hub's settings
 meeting, notices          how the processes of a run meet, and what they tell each other at its store
+descriptions              what a site tells the others of its images
 rows                      joins the results of a loop with large temporary tensors
 """

@@ -20,6 +20,7 @@ from dance.base.transcript import say
 from dance.data.common.class_names import find_similar_classes, join_spellings, order_classes
 from dance.data.sites.layout import copy_layout
 from dance.errors import PeerError
+from dance.gan.common.descriptions import blaming
 from dance.gan.common.meeting import Meeting
 from dance.gan.fitting.inheriting import describe_parent
 from dance.gan.fitting.preparing import Work, find_earlier_run
@@ -111,7 +112,7 @@ def _read_sites(work: Work, meeting: Meeting) -> list[SiteInfo]:
     sites = []
     for rank, name in enumerate(work.site_names, 1):
         note = meeting.wait_for(partial(_read_site, meeting, rank), f"node {rank}")
-        with _blaming(name):
+        with blaming(name):
             sites.append(msgspec.convert(json.loads(note) | {"name": name}, SiteInfo))
     owners = {"the hub": work.networks} | {site.name: site.networks for site in sites}
     for (first, own), (second, other) in combinations(owners.items(), 2):
@@ -127,7 +128,7 @@ def _read_sites(work: Work, meeting: Meeting) -> list[SiteInfo]:
 def _read_run(work: Work, meeting: Meeting) -> RunInfo:
     """Raises ValueError unless the hub describes the run to which this site has agreed."""
     note = meeting.wait_for(partial(meeting.read, "description/0"), "the hub")
-    with _blaming("the hub"):
+    with blaming("the hub"):
         info = RunInfo.parse(note.decode())
         agreed = (work.config.image_size, work.config.pad, list(work.site_names))
         if (info.image_size, info.pad, [site.name for site in info.sites]) != agreed:
@@ -136,17 +137,6 @@ def _read_run(work: Work, meeting: Meeting) -> RunInfo:
         if sorted(info.class_names) != sorted(own_classes) or len(own_classes) > MAX_CLASSES:
             raise ValueError(f"its classes are not those of its sites, or more than {MAX_CLASSES:,}")
     return info
-
-
-@contextmanager
-def _blaming(sender: str) -> Iterator[None]:
-    try:
-        yield
-    except (ValueError, TypeError, LookupError, msgspec.ValidationError) as error:
-        raise ValueError(
-            f"{sender} has sent an invalid description ({str(error)[:200]}); "
-            "install the same version at all sites"
-        ) from error
 
 
 def _join_classes(sites: list[SiteInfo]) -> list[SiteInfo]:

@@ -54,7 +54,7 @@ class Progress:
             else SiteScoring(gan, config, info, site, annotator, traffic)
         )
         self._shows_steps = site is None or config.invitation is not None  # once for each terminal
-        self._steps = progress.Progress("fit", config.steps, done=gan.step, report=say)
+        self._steps = progress.Progress("fit", config.steps, done=gan.step)
         self._bar = ExitStack()
         self._has_stepped = False
         gan.register_for_checkpointing(traffic=traffic)
@@ -64,8 +64,6 @@ class Progress:
             )
 
     def __enter__(self) -> Progress:
-        if self._shows_steps:
-            self._bar.enter_context(self._steps)
         return self
 
     def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
@@ -101,10 +99,17 @@ class Progress:
 
     def end_step(self) -> None:
         if not self._has_stepped:
-            self._has_stepped = True
-            note_begun()
+            self._begin()
         if self._shows_steps:
             self._steps.update(self._gan.step, note=self._describe_step())
+
+    def _begin(self) -> None:
+        """The first step says little about the speed, so the timing begins after it."""
+        self._has_stepped = True
+        note_begun()
+        if self._shows_steps:
+            steps = progress.Progress("fit", self._config.steps, done=self._gan.step, report=say)
+            self._steps = self._bar.enter_context(steps)
 
     def end_epoch(self) -> None:
         step = self._gan.step

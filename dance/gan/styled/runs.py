@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import json
-import math
 import os
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
-from typing import Annotated
 
 import msgspec
 import torch
@@ -19,6 +17,7 @@ from dance.base.read_text import read_text
 from dance.data.common.reading import reading
 from dance.data.sites.layout import Layout
 from dance.errors import DanceError
+from dance.gan.common.descriptions import Description, Name
 from dance.gan.common.settings import BEST
 from dance.gan.common.stored import read_stored
 from dance.gan.common.trained import ClassLearner, TrainedGenerator
@@ -30,34 +29,23 @@ WEIGHTS = "generator.safetensors"
 MAX_CLASSES = 10_000
 _FOLDERS = "private/folders"  # in JSON, with the layout; both may name patients, unlike the description
 _VERSION = 1
-_Name = Annotated[str, msgspec.Meta(max_length=4096)]
 
 
 @dataclass(frozen=True, kw_only=True)
-class SiteInfo:
-    """What a site tells the others of its images."""
+class SiteInfo(Description):
+    """A site of `dance fit` tells the names of its classes, but not its number of training images."""
 
-    name: _Name
-    channels: int
-    class_names: Annotated[list[_Name], msgspec.Meta(max_length=MAX_CLASSES)]
-    value_range: list[float] | None
+    name: Name
     holds_out: bool
-    unit: _Name = ""  # of the range
+    unit: Name = ""  # of the range
     num_scored: int | None = None  # the images that give its scores, if it shares these
-    networks: dict[_Name, _Name] = field(default_factory=dict)  # the SHA-256 of its pretrained weights
+    networks: dict[Name, Name] = field(default_factory=dict)  # the SHA-256 of its pretrained weights
     has_layout: bool = False  # whether a table or flags say how its images are read
 
     def __post_init__(self) -> None:
-        black, white = self.black_and_white or (0, 1)
-        if self.channels not in (1, 3) or not -math.inf < black < white < math.inf:
-            raise ValueError("the fault is in its channels or its range")
-
-    @property
-    def black_and_white(self) -> tuple[float, float] | None:
-        if not self.value_range:
-            return None
-        black, white = self.value_range
-        return black, white
+        super().__post_init__()
+        if self.channels not in (1, 3) or len(self.class_names) > MAX_CLASSES:
+            raise ValueError("the fault is in its channels or its number of classes")
 
 
 def check_num_classes(owner: str, count: int) -> None:

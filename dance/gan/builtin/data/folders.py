@@ -25,6 +25,7 @@ from dance.data.common.images import format_shape, get_class_names, renumber_cla
 from dance.data.common.labels import index_classes
 from dance.errors import DanceError
 from dance.gan.builtin.config import RunConfig
+from dance.gan.common.descriptions import Description, blaming
 
 TEST = 0
 Datasets = Mapping[int, ImageData]  # those of this process, by number
@@ -51,42 +52,62 @@ def find_differing_node(matrix: Tensor, tolerance: float, gather: Gather) -> int
     return next((node for node, row in enumerate(rows) if ((row - rows[0]).abs() > tolerance).any()), None)
 
 
-@dataclass(frozen=True)
-class FolderInfo:
-    """What the others learn of a node's images. ``value_range`` is None for those of 8 bits."""
+@dataclass(frozen=True, kw_only=True)
+class FolderInfo(Description):
+    """A D-Node tells its number of images, and mostly only digests of its classes' names."""
 
+    size: tuple[int, int]
     num_images: int
-    shape: tuple[int, int, int]
     num_classes: int
-    classes_digest: str
-    value_range: tuple[float, float] | None
+    order_digest: str  # of the names in the order of their labels
+    classes_digest: str  # of the sorted names
+
+    @property
+    def shape(self) -> tuple[int, int, int]:
+        return self.channels, *self.size
 
 
 def _hash_names(names: Sequence[str]) -> str:
     return hash_bytes("\0".join(names).encode(errors="surrogateescape"))
 
 
-def gather_infos(config: RunConfig, datasets: Datasets, gather: Gather) -> list[FolderInfo]:
-    """Returns the info of each D-Node. A private run keeps the true numbers of images to itself."""
-    local_infos = []
-    for number in sorted(datasets.keys() - {TEST}):
-        data = datasets[number]
-        count = config.batch_size if config.is_private else len(data.images)
-        digest = _hash_names(data.class_names)
-        local_infos.append(asdict(FolderInfo(count, data.shape, data.num_classes, digest, data.value_range)))
-    return convert(list(chain.from_iterable(gather(local_infos))), list[FolderInfo])
+def gather_infos(config: RunConfig, datasets: Datasets, gather: Gather, *, shares: bool) -> list[FolderInfo]:
+    """Returns the info of each D-Node. A process that ``shares`` names its classes in a conditional run.
 
-
-def join_classes(datasets: Datasets, gather: Gather, *, shares: bool) -> tuple[Datasets, tuple[str, ...]]:
-    """Numbers the classes of all nodes alike, though a node may lack some, and also returns their names.
-
-    Only a process that ``shares`` tells the others the names of its classes, and changes its labels.
+    A private run keeps those names and the true numbers of images to itself.
     """
-    labelled = {number: data for number, data in datasets.items() if shares and data.labels is not None}
-    local_classes = [get_class_names(data) for number, data in labelled.items() if number != TEST]
-    class_lists = set(convert(list(chain.from_iterable(gather(local_classes))), list[tuple[str, ...]]))
-    if not class_lists:
-        return datasets, ()
+    tells_names = shares and config.conditional and not config.is_private
+    local_infos = [
+        FolderInfo(
+            channels=data.shape[0],
+            class_names=list(get_class_names(data)) if tells_names else [],
+            value_range=None if data.value_range is None else list(data.value_range),
+            size=data.shape[1:],
+            num_images=config.batch_size if config.is_private else len(data.images),
+            num_classes=data.num_classes,
+            order_digest=_hash_names(data.class_names),
+            classes_digest=_hash_names(sorted(data.class_names)),
+        )
+        for number, data in sorted(datasets.items())
+        if number != TEST
+    ]
+    infos = []
+    for number, fields in enumerate(chain.from_iterable(gather(list(map(asdict, local_infos)))), start=1):
+        with blaming(f"node-{number}"):
+            infos.append(convert(fields, FolderInfo))
+    return infos
+
+
+def number_classes(datasets: Datasets, infos: Sequence[FolderInfo]) -> tuple[Datasets, tuple[str, ...]]:
+    """Numbers the classes of all nodes alike, and also returns their names if all nodes have told them.
+
+    Only then may a node lack some classes; otherwise that raises DanceError.
+    """
+    labelled = {number: data for number, data in datasets.items() if data.labels is not None}
+    class_lists = {tuple(info.class_names) for info in infos}
+    if () in class_lists:
+        _check_classes(infos)
+        return {**datasets, **{number: _order_classes(data, infos) for number, data in labelled.items()}}, ()
     all_names = list(chain.from_iterable(class_lists))
     classes = tuple(all_names) if len(class_lists) == 1 else index_classes([all_names]).names
     for number, data in labelled.items():
@@ -97,26 +118,32 @@ def join_classes(datasets: Datasets, gather: Gather, *, shares: bool) -> tuple[D
     return {**datasets, **labelled}, classes
 
 
-def order_classes(datasets: Datasets, infos: Sequence[FolderInfo]) -> Datasets:
+def _check_classes(infos: Sequence[FolderInfo]) -> None:
+    for number, info in enumerate(infos, start=1):
+        if (info.num_classes, info.classes_digest) != (infos[0].num_classes, infos[0].classes_digest):
+            raise DanceError(
+                f"partition folders: the classes (sub-folders) of node-{number} are not those of node-1; a "
+                "conditional run needs the same names at every node, empty folders where a class is missing "
+                "(a Dataset needs labels, and names its classes in the attribute `classes`)"
+            )
+
+
+def _order_classes(data: ImageData, infos: Sequence[FolderInfo]) -> ImageData:
     """Gives equal names of classes one order, without sending them: that of all D-Nodes, or else sorted.
 
     The orders may differ, since folders are sorted before their accents are composed, and labels afterwards.
     """
-    digests = {info.classes_digest for info in infos}
-    ordered = {}
-    for number, data in datasets.items():
-        names = data.class_names
-        orders = [sorted(names)]
-        if len(digests) == 1:
-            orders = [list(names), *orders, sorted(names, key=partial(unicodedata.normalize, "NFD"))]
-            orders = [order for order in orders if _hash_names(order) in digests]
-        if data.labels is not None and orders and orders[0] != list(names):
-            ordered[number] = renumber_classes(data, tuple(orders[0]))
-    return {**datasets, **ordered}
+    digests = {info.order_digest for info in infos}
+    names = list(data.class_names)
+    order = sorted(names)
+    if len(digests) == 1:
+        orders = [names, order, sorted(names, key=partial(unicodedata.normalize, "NFD"))]
+        order = next((order for order in orders if _hash_names(order) in digests), names)
+    return data if order == names else renumber_classes(data, tuple(order))
 
 
-def check_compatible(infos: Sequence[FolderInfo], test_data: ImageData | None, *, conditional: bool) -> None:
-    """Raises DanceError that names the first images that differ in shape, classes or range."""
+def check_compatible(infos: Sequence[FolderInfo], test_data: ImageData | None) -> None:
+    """Raises DanceError that names the first images that differ in shape or range."""
     first = infos[0]
     named_infos = {f"node-{number}": info for number, info in enumerate(infos, start=1)}
     shapes = {name: info.shape for name, info in named_infos.items()}
@@ -127,15 +154,7 @@ def check_compatible(infos: Sequence[FolderInfo], test_data: ImageData | None, *
                 f"partition folders: images of {name} are {format_shape(shape)}, of node-1 "
                 f"{format_shape(first.shape)}; add {flags}, the same at every node"
             )
-    for name, info in named_infos.items():
-        are_alike = info.num_classes == first.num_classes and info.classes_digest == first.classes_digest
-        if conditional and not are_alike:
-            raise DanceError(
-                f"partition folders: the classes (sub-folders) of {name} are not those of node-1; a "
-                "conditional run needs the same names at every node, empty folders where a class is missing "
-                "(a Dataset needs labels, and names its classes in the attribute `classes`)"
-            )
-    owners = {info.value_range: name for name, info in named_infos.items() if info.value_range is not None}
+    owners = {bounds: name for name, info in named_infos.items() if (bounds := info.black_and_white)}
     if len(owners) > 1:
         phrases = [f"{name} has {low:,g} and {high:,g}" for (low, high), name in owners.items()]
         raise DanceError(

@@ -151,14 +151,12 @@ def _join_folders(config: RunConfig, datasets: Datasets, gather: Gather, *, shar
     for data in datasets.values():
         check_labels(data)
     datasets = {number: hide_private_metadata(config, data) for number, data in datasets.items()}
+    infos = folders.gather_infos(config, datasets, gather, shares=shares_classes)
+    folders.check_compatible(infos, datasets.get(TEST))
     classes: tuple[str, ...] = ()
-    if config.conditional and not config.is_private:
-        datasets, classes = folders.join_classes(datasets, gather, shares=shares_classes)
     if config.conditional:
-        datasets = folders.order_classes(datasets, folders.gather_infos(config, datasets, gather))
-    infos = folders.gather_infos(config, datasets, gather)
+        datasets, classes = folders.number_classes(datasets, infos)
     test_data = datasets.get(TEST)
-    folders.check_compatible(infos, test_data, conditional=config.conditional)
 
     parts = [_make_part(datasets.get(number), info, classes) for number, info in enumerate(infos, start=1)]
     lines = folders.describe_skipped_files(datasets)
@@ -167,9 +165,9 @@ def _join_folders(config: RunConfig, datasets: Datasets, gather: Gather, *, shar
     return RunData(
         parts=[_pool(parts)] if config.algorithm == "standalone" else parts,
         real=test_data,
-        num_classes=infos[0].num_classes,
+        num_classes=len(classes) or infos[0].num_classes,
         lines=tuple(lines),
-        value_range=next((info.value_range for info in infos if info.value_range), None),
+        value_range=next((info.black_and_white for info in infos if info.value_range), None),
     )
 
 
