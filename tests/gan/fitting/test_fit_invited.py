@@ -141,7 +141,11 @@ def test_a_hub_that_dies_before_the_first_step_returns_to_the_run_of_its_sites(s
 
 @pytest.mark.parametrize(
     "statement",
-    ["interrupt()", "meeting._join_classes = interrupt", "training.Progress = interrupt"],
+    [
+        "signal.signal(signal.SIGINT, signal.SIG_DFL); interrupt()",
+        "meeting._join_classes = interrupt",
+        "training.Progress = interrupt",
+    ],
     ids=["importing", "meeting", "attached"],
 )
 def test_ctrl_c_at_the_hub_before_the_first_step_ends_its_sites(start, statement):
