@@ -13,6 +13,7 @@ from dance.data.sites.held_out import group_by_patient, hold_out
 from dance.data.sites.layout import Layout, copy_layout, is_table, locate_site, override_layout
 from dance.gan.clearing.config import CheckConfig
 from dance.gan.fitting.card import Origin, OriginSite, read_origin
+from dance.gan.fitting.folders import say_notes
 from dance.gan.styled.crossing import join_names
 from dance.gan.styled.runs import read_info
 from dance.gan.styled.site_records import keep_training_side, read_settings
@@ -72,11 +73,7 @@ def read_real_images(config: CheckConfig, origin: Origin | None, site: OriginSit
     index = index_folder(
         config.folder, labels=labels, value_range=config.image_range or value_range, layout=layout
     )
-    for text in (
-        *(f"left out: {text}" for text in index.left_out),
-        *map("warning: {}".format, index.warnings),
-    ):
-        say(f"{config.folder}: {text}")
+    say_notes(config.folder, index)
     if index.refusal:
         raise ValueError(index.refusal)
     if origin is not None and config.run is not None and site in origin.sites:

@@ -9,9 +9,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from dance.base.transcript import say
-from dance.data.common.pages import allow_large_images
-from dance.data.common.picture import import_pillow
-from dance.data.common.reading import thin_out
 from dance.data.common.value_range import UnclearRangeError
 from dance.data.scans.slices import Slice
 from dance.data.sites.folder_index import HOUNSFIELD, FolderIndex
@@ -22,10 +19,6 @@ from dance.gan.fitting.config import FitConfig
 
 if TYPE_CHECKING:  # a dry run needs no torch
     from dance.gan.styled.runs import RunInfo, SiteInfo
-
-_MEASURED_PICTURES = 10
-_LARGE_SIDE = 1024
-_MAX_SHRINKING = 8
 
 
 @dataclass(frozen=True)
@@ -78,12 +71,7 @@ def read_folders(config: FitConfig, names: Sequence[str], earlier_run: RunInfo |
         if config.masks and folder.survey.files.masks.doubt:
             raise ValueError(f"--masks: in {path} {folder.survey.files.masks.doubt}")
     for path, folder in zip(config.folders, folders, strict=True):
-        for text in folder.index.left_out:
-            say(f"{path}: left out: {text}")
-        for text in folder.index.warnings:
-            say(f"{path}: warning: {text}")
-        if note := _describe_shrinking(folder.index, config.image_size):
-            say(f"{path}: {note}")
+        say_notes(path, folder.index)
     if not config.dry_run:
         check_masks(config, folders, earlier_run)
     return [folder.adopt(config) for folder in folders]
@@ -112,16 +100,11 @@ def _has_begun(config: FitConfig, earlier_run: RunInfo | None) -> bool:
     return (earlier_run is not None or bool(records)) and not are_masks_new
 
 
-def _describe_shrinking(index: FolderIndex, side: int) -> str | None:
-    """Looks at a few pictures. Photographs are this large too, so it is no warning."""
-    for page, _ in () if has_scans(index) else thin_out(index.train, _MEASURED_PICTURES):
-        with suppress(OSError), allow_large_images(), import_pillow().open(page.path) as file:
-            if min(file.size) >= max(_LARGE_SIDE, _MAX_SHRINKING * side):
-                return (
-                    f"pictures of {file.width:,} x {file.height:,} are shrunk to {side} pixels; if their "
-                    "detail matters, as in tiles of a slide, cut them into smaller ones"
-                )
-    return None
+def say_notes(path: str, index: FolderIndex) -> None:
+    for text in index.left_out:
+        say(f"{path}: left out: {text}")
+    for text in index.warnings:
+        say(f"{path}: warning: {text}")
 
 
 def has_scans(index: FolderIndex) -> bool:
@@ -130,7 +113,7 @@ def has_scans(index: FolderIndex) -> bool:
 
 def keep_range(index: FolderIndex, site: SiteInfo) -> tuple[FolderIndex, list[str]]:
     """A run trains in the range in which it began, since its samples have that. Also returns warnings."""
-    earlier_range = (site.value_range[0], site.value_range[1]) if site.value_range else None
+    earlier_range = site.black_and_white
     if earlier_range == index.value_range:
         return index, []
     text = f"the run began with the range {_format_range(earlier_range)}"
@@ -151,8 +134,7 @@ def _read_folder(config: FitConfig, name: str, path: str, earlier_site: SiteInfo
     except UnclearRangeError:
         if earlier_site is None or earlier_site.value_range is None:
             raise
-        black, white = earlier_site.value_range
-        return _survey(config, name, path, (black, white), known_classes)
+        return _survey(config, name, path, earlier_site.black_and_white, known_classes)
 
 
 def _read_clear_folders(

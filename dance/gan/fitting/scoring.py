@@ -1,7 +1,6 @@
 """All that the hub asks of the sites between epochs: scores, and at the end masks and tests of its students.
 
 Hub and sites must make the same calls of `gan.evaluate` and `gan.ask`, so the two classes mirror each other.
-Lessons and the sharing of the generator are imported only by the runs that have them.
 """
 
 from __future__ import annotations
@@ -9,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from itertools import cycle, islice
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
@@ -24,17 +22,17 @@ from dance.gan.fitting.config import FitConfig
 from dance.gan.fitting.failures import Failures
 from dance.gan.fitting.findings import Findings
 from dance.gan.fitting.known_copies import describe_class_copies
+from dance.gan.fitting.lessons import Answer, School, read_lessons, take_exam
 from dance.gan.fitting.questions import Respondent
 from dance.gan.fitting.report import Report, Traffic, format_scores
+from dance.gan.fitting.sharing import Receiver, Sender
 from dance.gan.fitting.site import Site
 from dance.gan.scores.at_sites.table import Scores, SiteScores
 from dance.gan.scores.distances import MIN_IMAGES
 from dance.gan.styled import Generator
+from dance.gan.styled.pairs import Pairs
 from dance.gan.styled.runs import RunInfo
 from dance.gan.styled.students import Symmetry
-
-if TYPE_CHECKING:
-    from dance.gan.fitting.lessons import Answer
 
 _SAMPLES = 150
 
@@ -68,11 +66,7 @@ class HubScoring:
         history = self._report.history
         self._earlier_findings = history.findings if gan.step in history.scores else Findings()
         self._earlier_step = gan.step
-        self._sender = None
-        if _shares_generator(config):
-            from dance.gan.fitting.sharing import Sender
-
-            self._sender = Sender(gan, Path(config.out), info)
+        self._sender = Sender(gan, Path(config.out), info) if _shares_generator(config) else None
 
     @property
     def failures(self) -> Failures:
@@ -131,9 +125,6 @@ class HubScoring:
             self._sender.deliver(self._report.history)
 
     def _teach(self, annotations: Annotations) -> None:
-        from dance.gan.fitting.lessons import School, read_lessons
-        from dance.gan.styled.pairs import Pairs
-
         config, info = self._config, self._info
         school = School(config, info, self._average, annotations)
         if _has_lessons(config, info):
@@ -183,8 +174,6 @@ class SiteScoring:
         self._prints = config.invitation is not None or not config.share_scores
         self._receiver = None
         if _shares_generator(config):
-            from dance.gan.fitting.sharing import Receiver
-
             self._receiver = Receiver(gan, self._respondent, Path(config.out), info, site, traffic)
 
     def score(self) -> None:
@@ -235,8 +224,6 @@ class SiteScoring:
         return self._copies if self._config.share_scores else None
 
     def _take_exam(self, question: object) -> Answer | None:
-        from dance.gan.fitting.lessons import read_lessons, take_exam
-
         answer, legend = take_exam(question, self._site, self._annotator, self._config, self._info)
         for lesson in read_lessons(self._info, {self._gan.rank: answer}, legend) if self._prints else ():
             say(f"  {lesson.conclude()}")

@@ -4,21 +4,20 @@ from __future__ import annotations
 
 import secrets
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from itertools import batched
 
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils.data import (
-    DataLoader,
-    Subset,
-    default_collate,
-)
+from torch.utils.data import DataLoader, Subset, default_collate
 
 from dance.base.progress import track_progress
 from dance.base.transcript import say
 from dance.data import Fit, FolderDataset, FolderIndex
+from dance.data.common.pages import Page
 from dance.data.common.reading import thin_out
+from dance.data.scans.slices import Slice
 from dance.data.sites.folder_dataset import MaskReader
 from dance.data.sites.folder_index import IndexedImage
 from dance.data.sites.held_out import Split
@@ -127,17 +126,24 @@ class Site:
             rows = thin_out([row for row in all_rows if self._index.has_mask(self._pages[row])], _MAX_SOURCES)
         if not rows:
             return None
-        reader = MaskReader([self._pages[row] for row in rows], self._index, self._fit, IGNORED)
+        pages = {row: self._pages[row] for row in rows}
+        return read_examples(self._dataset, pages, self._index, self._fit, masks=masks)
 
-        def read_batch(batch_rows: Sequence[int]) -> tuple[Tensor, Tensor]:
-            images, labels = default_collate([self._dataset[row] for row in batch_rows])
-            return images, torch.tensor(
-                np.array([reader.read(self._pages[row]) for row in batch_rows])
-            ) if masks else labels
 
-        return Examples.collect(
-            read_batch(rows[start : start + _READ_ROWS]) for start in range(0, len(rows), _READ_ROWS)
-        )
+def read_examples(
+    dataset: FolderDataset, pages: Mapping[int, Page | Slice], index: FolderIndex, fit: Fit, *, masks: bool
+) -> Examples:
+    """Reads the images of some rows, whose ``pages`` these are, with their classes or their masks."""
+    reader = MaskReader(list(pages.values()), index, fit, IGNORED)
+
+    def read_batch(rows: Sequence[int]) -> tuple[Tensor, Tensor]:
+        images, labels = default_collate([dataset[row] for row in rows])
+        if masks:
+            return images, torch.tensor(np.array([reader.read(pages[row]) for row in rows]))
+        return images, labels
+
+    rows = track_progress(pages, len(pages), "reading images")
+    return Examples.collect(map(read_batch, batched(rows, _READ_ROWS, strict=False)))
 
 
 def _group_by_class(rows: Sequence[int], images: Sequence[IndexedImage]) -> list[list[int]]:

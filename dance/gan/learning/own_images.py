@@ -2,26 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
-import numpy as np
-import torch
-from torch import Tensor
-
-from dance.base.progress import track_progress
-from dance.base.transcript import say
 from dance.data import Fit, FolderDataset, FolderIndex
 from dance.data.common.class_names import match_spellings
 from dance.data.common.reading import thin_out
-from dance.data.sites.folder_dataset import MaskReader
 from dance.data.sites.folder_index import IndexedImage
 from dance.data.sites.held_out import Split, hold_out
 from dance.data.sites.layout import Layout, is_table, locate_site, override_layout
-from dance.data.sites.mask_classes import IGNORED, format_code
+from dance.data.sites.mask_classes import format_code
 from dance.data.surveys import Survey
-from dance.gan.fitting.site import share_out
+from dance.gan.fitting.folders import say_notes
+from dance.gan.fitting.site import read_examples, share_out
 from dance.gan.learning.config import LearnConfig
 from dance.gan.learning.ranges import are_clipped, find_stray, measure_levels
 from dance.gan.styled.crossing import join_names
@@ -33,7 +27,6 @@ from dance.gan.styled.students import Examples, Symmetry
 
 _MAX_TRAIN_IMAGES = 10_000
 _MAX_TEST_IMAGES = 2000
-_READ_ROWS = 50
 
 
 @dataclass(frozen=True)
@@ -93,10 +86,7 @@ def index_new_images(config: LearnConfig, folder: str, info: RunInfo, site: Site
 
 
 def _check_index(folder: str, site: SiteInfo, index: FolderIndex) -> FolderIndex:
-    for text in index.left_out:
-        say(f"{folder}: left out: {text}")
-    for text in index.warnings:
-        say(f"{folder}: warning: {text}")
+    say_notes(folder, index)
     if index.unit != site.unit:
         raise ValueError(
             f"{folder} has {index.unit or 'no unit'}, but {site.name} has {site.unit or 'none'} in the run; "
@@ -132,7 +122,11 @@ def read_own_images(config: LearnConfig, info: RunInfo, site: SiteInfo, pairs: P
 
     def read(images: Sequence[IndexedImage], *, masks: bool) -> Examples | None:
         images = [image for image in images if not masks or index.has_mask(image.page)]
-        return Examples.collect(_read_batches(images, index, fit, info, masks, segments)) if images else None
+        if not images:
+            return None
+        dataset = FolderDataset(images, fit, () if segments else info.class_names)
+        pages = {row: image.page for row, image in enumerate(images)}
+        return read_examples(dataset, pages, index, fit, masks=masks)
 
     train_examples = read(_limit(train, index), masks=segments)
     any_examples = train_examples or read(thin_out(train, _MAX_TEST_IMAGES), masks=False)
@@ -176,16 +170,3 @@ def _limit(images: Sequence[IndexedImage], index: FolderIndex) -> list[IndexedIm
     for row, image in enumerate(images):
         groups.setdefault((image.class_name, index.has_mask(image.page)), []).append(row)
     return [images[row] for row in sorted(share_out(list(groups.values()), _MAX_TRAIN_IMAGES))]
-
-
-def _read_batches(
-    images: Sequence[IndexedImage], index: FolderIndex, fit: Fit, info: RunInfo, masks: bool, segments: bool
-) -> Iterator[tuple[Tensor, Tensor]]:
-    dataset = FolderDataset(images, fit, () if segments else info.class_names)
-    reader = MaskReader([image.page for image in images], index, fit, IGNORED)
-    starts = range(0, len(images), _READ_ROWS)
-    for start in track_progress(starts, len(starts), "reading images"):
-        rows = range(start, min(start + _READ_ROWS, len(images)))
-        pixels, labels = zip(*(dataset[row] for row in rows), strict=True)
-        targets = np.array([reader.read(images[row].page) for row in rows] if masks else labels)
-        yield torch.stack(pixels), torch.from_numpy(targets)

@@ -172,14 +172,9 @@ def train_student(
 ) -> Student:
     """Returns a frozen network."""
     student = Student(examples.images.shape[1], num_classes, segments=examples.segments).to(device)
-    for _ in step_student(student, examples, steps, symmetry):
+    for _ in step_on_batches(student, _draw_batches(examples, symmetry), steps):
         pass
     return student.requires_grad_(False)
-
-
-def step_student(student: Student, examples: Examples, steps: int, symmetry: Symmetry) -> Iterator[None]:
-    """Yields after each step."""
-    return step_on_batches(student, _draw_batches(examples, symmetry), steps)
 
 
 @torch.enable_grad()

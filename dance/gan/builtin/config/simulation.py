@@ -9,7 +9,7 @@ import math
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from statistics import NormalDist
+from random import Random
 
 from dance.bandwidth.link import parse_node_values
 from dance.bandwidth.units import parse_seconds
@@ -24,9 +24,6 @@ ABSORB = 2 / 3  # G: their feedback backward
 UPDATE = 3 / 4  # D: 2b images forward and backward
 FEEDBACK = 1 / 4  # D: b images forward, and backward without the weights
 WHOLE = 1.0  # a G and a D at one node
-
-_SEED_BITS = 64
-_MANTISSA_BITS = 53
 
 
 @dataclass(frozen=True)
@@ -57,27 +54,18 @@ class Computing:
     def seconds(self, node: int, round_: int) -> float:
         """Returns how long `node` trains in a round; 0 for a node without a speed."""
         speed = self.speeds.get(node, Speed())
-        seconds = speed.seconds
-        if speed.spread:
-            seconds *= _lognormal_quantile(self._draw_uniform(node, 0, "speed"), speed.spread)
-        if speed.jitter:
-            seconds *= _lognormal_quantile(self._draw_uniform(node, round_, "jitter"), speed.jitter)
+        node_rng = Random(derive_seed(self.seed, 0, node, "speed", "compute"))
+        round_rng = Random(derive_seed(self.seed, round_, node, "jitter", "compute"))
+        seconds = speed.seconds * _draw_factor(node_rng, speed.spread) * _draw_factor(round_rng, speed.jitter)
         straggler = self.stragglers.get(node)
-        if straggler is not None and self._draw_uniform(node, round_, "straggler") < straggler.probability:
+        if straggler is not None and round_rng.random() < straggler.probability:
             seconds *= straggler.factor
         return seconds
 
-    def _draw_uniform(self, node: int, round_: int, key: str) -> float:
-        """Returns a pseudo-random number between 0 and 1 that depends only on the seed and the arguments."""
-        bits = derive_seed(self.seed, round_, node, key, "compute")
-        mantissa = bits >> (_SEED_BITS - _MANTISSA_BITS)
-        return (mantissa + 0.5) / (1 << _MANTISSA_BITS)
 
-
-def _lognormal_quantile(probability: float, deviation: float) -> float:
-    """Returns a quantile of the lognormal distribution of mean 1 whose logarithm has this deviation."""
-    z_score = NormalDist().inv_cdf(probability)
-    return math.exp(deviation * z_score - deviation * deviation / 2.0)
+def _draw_factor(rng: Random, deviation: float) -> float:
+    """Draws from the lognormal distribution of mean 1 whose logarithm has this deviation."""
+    return rng.lognormvariate(-(deviation**2) / 2, deviation)
 
 
 def parse_computing(
