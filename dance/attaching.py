@@ -16,12 +16,9 @@ from dance.base.snapshot import rank_and_world
 from dance.base.transcript import announce
 from dance.codecs import Codec
 from dance.distributed.members import Members
-from dance.integrations.adapters import attach_node
 from dance.integrations.options import RECOMMENDED, RECOMMENDED_FOR_REPLICAS
 from dance.integrations.report import format_first_line
 from dance.integrations.sharded import choose_codec, is_sharded
-from dance.integrations.synchronous.elastic_node import ElasticNode
-from dance.integrations.synchronous.node import Options
 from dance.lowrank.look_ahead import Length, Optimizers
 from dance.synchronous.ddp.run import ElasticRun, join_run
 from dance.synchronous.loop import Quorum
@@ -188,8 +185,7 @@ def _attach_members(
     if isinstance(model, Sequence):
         model = torch.nn.ModuleList(model)
     if optimizer is None and not isinstance(model, torch.nn.Module):
-        options = Options(members=members, codec=codec, look_ahead=look_ahead)
-        return attach_node(model, options, ElasticNode)
+        return dance.integrations.attach(model, codec, members=members, look_ahead=look_ahead)
     if optimizer is None or not isinstance(model, torch.nn.Module):
         raise ValueError(
             "attach: expected a model with its optimizer, or a trainer without one, got "

@@ -10,7 +10,7 @@ and `compress_all` for any torch.distributed program.
     own_data, fingerprints, division     which ranks have the same data, and how they divide it
     extra_batches, stream_evaluation     the batches of extra steps, and evaluation on unequal streams
     streams, turns                       the shares of a stream, and the order in which nodes read their data
-    announcements                        what nodes tell each other of their data
+    sources                              which nodes have the same data
     members                              a node's trainer and the main process
     accelerate_members                   its part for an Accelerator; `transformers_members` is for a Trainer
     module_alias                         ``model.module`` of a model without DDP
@@ -48,7 +48,6 @@ with needed_by(__name__):
     from dance.integrations.run import Run
     from dance.integrations.synchronous.attachment import SynchronousAttachment
     from dance.integrations.synchronous.node import Options
-    from dance.integrations.synchronous.scheduled_node import ScheduledNode
 
 __all__ = ["Attachment", "Compression", "SynchronousAttachment", "Traffic", "attach", "compress_all"]
 
@@ -154,7 +153,7 @@ def attach(
     if options.get("members") is None:
         options.pop("members", None)
     if "members" in options and every is None:
-        return attach_node(trainer, Options.parse(codec, options), ScheduledNode)
+        return attach_node(trainer, Options.parse(codec, options))
     adapter = find_adapter(trainer, has_members="members" in options)
     attachment = Run(codec, every, options)
     import_module(f"{__name__}.{adapter}").install(trainer, attachment)

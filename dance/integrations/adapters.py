@@ -5,7 +5,7 @@ from __future__ import annotations
 from importlib import import_module
 
 from dance.integrations.synchronous.attachment import SynchronousAttachment
-from dance.integrations.synchronous.node import Node, Options
+from dance.integrations.synchronous.node import Options
 
 # The adapter's module, by library and class name.
 _ADAPTERS = {
@@ -36,9 +36,9 @@ def find_adapter(trainer: object, *, has_members: bool) -> str:
     return adapter
 
 
-def attach_node(trainer: object, options: Options, node_type: type[Node]) -> SynchronousAttachment:
+def attach_node(trainer: object, options: Options) -> SynchronousAttachment:
     """Makes ``trainer`` one node of a run in which all step on their mean gradient."""
     module = import_module(f"dance.integrations.synchronous.{find_adapter(trainer, has_members=True)}")
-    attachment: SynchronousAttachment = module.install(trainer, options, node_type)
+    attachment: SynchronousAttachment = module.install(trainer, options)
     attachment.patches.set(trainer, "_dance_attachment", attachment)
     return attachment

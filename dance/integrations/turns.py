@@ -16,8 +16,8 @@ from torch.utils.data import IterableDataset
 
 from dance.base.patching import PatchSet
 from dance.distributed.members import Members
-from dance.integrations.announcements import Announcements
-from dance.integrations.fingerprints import INCOMPARABLE_STREAMS, take_fingerprint
+from dance.integrations.fingerprints import INCOMPARABLE_STREAMS
+from dance.integrations.sources import Announcements, name_data
 from dance.integrations.streams import WrappedStream
 
 _INCOMPARABLE = "incomparable"
@@ -39,7 +39,7 @@ class Turns:
         self._nodes = sorted({members.node, *members.progress.nodes})
         self._own_data = own_data
         self._is_training = is_training
-        self._digests: list[Announcements] = []  # of each stream
+        self._names: list[Announcements] = []  # of each stream
         patches.wrap(accelerator.gradient_state, "_add_dataloader", self._begin_pass)
 
     def add(self, loader: DataLoaderShard) -> None:
@@ -55,11 +55,11 @@ class Turns:
         vars(base_loader)[name] = _RotatedBatches(getattr(base_loader, name), position, self._is_training)
 
     def _announce(self, stream: IterableDataset[object]) -> _StreamInTurns:
-        digest = "common" if self._own_data is False else take_fingerprint(stream)["digest"]
-        digests = Announcements(self._members, f"stream{len(self._digests)}")
-        digests.announce(digest or _INCOMPARABLE)
-        self._digests.append(digests)
-        return _StreamInTurns(stream, len(self._digests) - 1)
+        name = name_data(stream, self._members.node, self._own_data)
+        names = Announcements(self._members, f"stream{len(self._names)}")
+        names.announce(name.text or _INCOMPARABLE)
+        self._names.append(names)
+        return _StreamInTurns(stream, len(self._names) - 1)
 
     def _begin_pass(self, original: Callable[[DataLoaderShard], None], loader: DataLoaderShard) -> None:
         """Tells a stream its turn, before any workers copy it."""
@@ -72,10 +72,10 @@ class Turns:
 
     def _find_readers(self, stream: _StreamInTurns) -> list[int]:
         """Returns the nodes that have announced this stream, once all that train have announced theirs."""
-        digests = self._digests[stream.number]
-        if digests.own_text == _INCOMPARABLE:
+        names = self._names[stream.number]
+        if names.own_text == _INCOMPARABLE:
             raise ValueError(f"attach: {INCOMPARABLE_STREAMS}")
-        return [node for node in self._nodes if digests.read(node) == digests.own_text]
+        return [node for node in self._nodes if names.read(node) == names.own_text]
 
 
 def follow_loaders(

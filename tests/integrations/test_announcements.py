@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from dance.integrations.announcements import Announcements
+from dance.integrations.sources import Announcements
 
 
 class Notes(dict):

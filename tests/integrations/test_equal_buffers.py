@@ -8,8 +8,7 @@ from processes import run_ranks
 from torch import nn
 
 from dance.distributed.members import Members
-from dance.integrations.synchronous.node import Options
-from dance.integrations.synchronous.scheduled_node import ScheduledNode
+from dance.integrations.synchronous.node import Node, Options
 
 CHANNELS = 500
 BUFFER_NBYTES = 2 * CHANNELS * 4
@@ -22,13 +21,13 @@ def train(rank, port, options):
     model = nn.BatchNorm1d(CHANNELS)
     model.register_buffer("mask", torch.ones(CHANNELS, CHANNELS).tril())
     sgd = torch.optim.SGD(model.parameters(), 0.1)
-    node = ScheduledNode(Options.parse("sign", {"members": members, **options}), model, [sgd], 1)
+    node = Node(Options.parse("sign", {"members": members, **options}), model, [sgd], 1)
     totals = []
     while node.begin_step(13):
         sgd.zero_grad()
         model(torch.randn(4, CHANNELS)).square().mean().backward()
         sgd.step()
-        node.end_step()
+        node.run.end_step()
         totals.append(node.stats()["bytes_sent"])
         mean = model.running_mean.clone()
     node.close()

@@ -35,7 +35,7 @@ class Tokens(nn.Module):
         return {"loss": (self.layers(input_ids) - 1).square().mean()}
 
 
-def with_trainer(rank, older=False, victim=None, returns=False, unequal=True, **more):
+def with_trainer(rank, older=False, victim=None, returns=False, **more):
     from transformers import Trainer, TrainerCallback
 
     class Fate(TrainerCallback):
@@ -50,7 +50,7 @@ def with_trainer(rank, older=False, victim=None, returns=False, unequal=True, **
                 wait_for(lambda: 1 in (*members.waiting(), *members.training()))
 
     members = dance.Members.from_env() if older else dance.Members.per_machine(timeout_s=20.0)
-    batch_size, accumulation = (2, 3) if members.node and unequal else (4, 1)
+    batch_size, accumulation = (2, 3) if members.node else (4, 1)
     options = {"per_device_train_batch_size": batch_size, "gradient_accumulation_steps": accumulation}
     options |= {"max_steps": STEPS, "eval_strategy": "steps", "eval_steps": 1, "logging_steps": 1}
     args = arguments(ddp_backend=None, include_num_input_tokens_seen=True, **options | more)
@@ -77,34 +77,91 @@ def with_trainer(rank, older=False, victim=None, returns=False, unequal=True, **
 @pytest.mark.parametrize("older", [False, True])
 def test_trainers_count_all_tokens_read_other_examples_and_evaluate_alike(older):
     sizes = (1, 1) if older else (1, 2)
-    results = direct(run_machines, with_trainer, sizes, {"older": older, "unequal": not older})
+    results = direct(run_machines, with_trainer, sizes, {"older": older})
     seen = [example for result in results for example in result["seen"]]
-    assert len(set(seen)) == len(seen) == STEPS * (4 + 4 if older else 4 + 2 * 6)
+    assert len(set(seen)) == len(seen) == STEPS * (4 + sizes[1] * 6)
     for result in results:
         assert result["tokens"] == 3 * len(seen)
         assert (result["weights"], result["losses"]) == (results[0]["weights"], results[0]["losses"])
     assert older or "dance/speedup" in results[0]["logged"]
 
 
-def with_older_trainer(rank):
-    with pytest.raises(ValueError, match=r"would train on equal examples.* dance\.attach"):
-        with_trainer(rank, older=True)
+def read_data(rank, kind):
+    from test_own_data import Stream
+    from transformers import Trainer
+
+    members = dance.Members.per_machine(timeout_s=20.0)
+    data = Stream(rows(48)) if kind == "stream" else rows(8 + 8 * members.node, 100 * members.node)
+    length = {"max_steps": 6} if kind == "stream" else {"num_train_epochs": 2}
+    trainer = Trainer(Net(), arguments(**length), None, data)
+    dance.attach(trainer, members=members)
+    trainer.train()
+    return trainer.model.seen[True]
 
 
-def test_the_older_entrance_refuses_unequal_batches():
-    direct(run_machines, with_older_trainer, (1, 1), {})
+def test_machines_of_several_ranks_divide_a_stream():
+    seen = direct(run_machines, read_data, (2, 2), {"kind": "stream"})
+    assert sorted(label for labels in seen for label in labels) == list(range(48))
 
 
-def with_older_machine(rank):
+def read_stream_unequally(rank):
+    from test_own_data import Stream
+    from transformers import Trainer
+
+    members = dance.Members.from_env(timeout_s=20.0)
+    args = arguments(max_steps=2, ddp_backend=None, per_device_train_batch_size=2 + rank)
+    trainer = Trainer(Net(), args, None, Stream(rows(48)))
+    dance.attach(trainer, members=members)
+    with pytest.raises(ValueError, match="would train on equal examples"):
+        trainer.train()
+
+
+def test_a_stream_in_unequal_batches_is_refused():
+    direct(run_machines, read_stream_unequally, (1, 1), {})
+
+
+def test_each_machine_reads_all_of_its_own_data_in_the_epochs_of_the_largest():
+    first, second, third = direct(run_machines, read_data, (2, 1), {"kind": "own"})
+    assert sorted(first + second) == sorted(8 * [*range(8)])
+    assert sorted(third) == sorted(2 * [*range(100, 116)])
+
+
+def read_pairs(rank):
+    from transformers import Trainer
+
+    class Pairs(torch.utils.data.SequentialSampler):
+        """Stands for a sampler that puts the examples of a class into one batch."""
+
+    class InPairs(Trainer):
+        def _get_train_sampler(self, dataset):
+            return Pairs(dataset)
+
+    members = dance.Members.per_machine(timeout_s=20.0)
+    trainer = InPairs(Net(), arguments(num_train_epochs=1), None, rows(8))
+    dance.attach(trainer, members=members)
+    trainer.train()
+    return trainer.model.seen[True]
+
+
+def test_the_batches_of_a_custom_sampler_are_those_of_ddp():
+    assert direct(run_machines, read_pairs, (1, 1), {}) == [[0, 1, 4, 5], [2, 3, 6, 7]]
+
+
+def refuse_own_data(rank):
     from accelerate import Accelerator
+    from transformers import Trainer
 
     members = dance.Members.per_machine()
-    with pytest.raises(ValueError, match=r"this machine has 2 ranks.*from_env"):
-        dance.integrations.attach(Accelerator(cpu=True), members=members)
+    with pytest.raises(ValueError, match=r"despite own_data=True.*from_env"):
+        dance.integrations.attach(Accelerator(cpu=True), members=members, own_data=True)
+    trainer = Trainer(Net(), arguments(max_steps=1), None, rows(8, rank))
+    dance.attach(trainer, members=members)
+    with pytest.raises(ValueError if rank else dance.PeerError, match="own_data=False" if rank else None):
+        trainer.train()
 
 
-def test_the_older_entrance_refuses_a_machine_of_several_ranks():
-    direct(run_machines, with_older_machine, (2,), {})
+def test_the_ranks_of_a_machine_cannot_have_data_of_their_own():
+    direct(run_machines, refuse_own_data, (2,), {})
 
 
 def lose_and_return(launcher):

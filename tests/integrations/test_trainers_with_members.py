@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-from collections import Counter
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -30,6 +29,7 @@ SAVING = {"save_strategy": "steps", "save_steps": 3}
 # The optimizer's step is linear in the gradient, so a few float32 roundings of weights below 1 remain.
 SGD = {"optim": "sgd", "learning_rate": 0.1, "max_grad_norm": 0.5}
 ROUNDING = 1e-5
+type Seen = list[tuple[int, int]]  # a node's examples, each after the number of its step from 1
 
 
 @dataclass
@@ -69,15 +69,16 @@ def await_node(step: int, members: Members) -> None:
         wait_for(lambda: 2 in (*members.waiting(), *members.training()))
 
 
-def note_batches(node: int, model: Any) -> None:
+def note_batches(node: int, step: int, model: Any) -> None:
     seen = getattr(model, "seen", {True: []})[True]
     with Path(f"seen{node}").open("a") as file:
-        file.write("".join(f"{label}\n" for label in seen))
+        file.write("".join(f"{step} {label}\n" for label in seen))
     seen.clear()
 
 
-def read_batches(*nodes: int) -> list[int]:
-    return [int(label) for node in nodes for label in Path(f"seen{node}").read_text().split()]
+def read_batches(node: int) -> Seen:
+    lines = map(str.split, Path(f"seen{node}").read_text().splitlines())
+    return [(int(step), int(label)) for step, label in lines]
 
 
 def build(kind: str, node: int) -> tuple[Any, Any]:
@@ -112,7 +113,7 @@ def with_trainer(
                 os.kill(os.getpid(), signal.SIGKILL if fate == "killed" else signal.SIGSTOP)
 
         def on_step_end(self, args, state, control, **_):
-            note_batches(node, model)
+            note_batches(node, state.global_step, model)
             if returns and node == 0:
                 await_node(state.global_step, members)
 
@@ -162,13 +163,18 @@ def check_return(results: list[Result], last_step: int = STEPS) -> int:
     return num_missed
 
 
-def check_coverage(seen: list[list[int]], size: int = 60) -> None:
-    """Checks that no example is used twice before all are used once."""
-    labels = [label for node_labels in seen for label in node_labels]
-    num_epochs, rest = divmod(len(labels), size)
-    counts = Counter(labels)
-    assert len(counts) == min(size, len(labels))
-    assert sorted(counts.values()) == [num_epochs] * (len(counts) - rest) + [num_epochs + 1] * rest
+def check_coverage(seen: list[Seen], size: int = 60) -> list[int]:
+    """Checks that only the step that completes an epoch repeats an example, and returns these steps."""
+    pairs = [pair for node_pairs in seen for pair in node_pairs]
+    epoch_ends = []
+    used: list[int] = []
+    for step in sorted({step for step, _ in pairs}):
+        used += [label for each, label in pairs if each == step]
+        if len(set(used)) == size:
+            epoch_ends.append(step)
+            used = []
+        assert len(set(used)) == len(used)
+    return epoch_ends
 
 
 def test_a_killed_trainer_returns_to_the_step_the_rate_and_the_data_of_the_others() -> None:
@@ -206,18 +212,18 @@ def test_a_return_works_with(options: Any, is_torchrun: bool) -> None:
     results, seen = direct(lose_and_return, with_trainer, options, is_torchrun)
     check_return(results)
     if options.get("kind") == "own":
-        for node, labels in enumerate(seen):
-            assert len(set(labels)) == len(labels) == 2 * results[0].stats["steps_by_node"][node]
+        for node, pairs in enumerate(seen):
+            assert (
+                len({label for _, label in pairs})
+                == len(pairs)
+                == 2 * results[0].stats["steps_by_node"][node]
+            )
     elif options.get("kind") == "stream":  # the batch of the killed node is skipped
         total = sum(map(len, seen))
         expected = [index % 60 for index in range(total + 2) if index // 2 != 3 * KILLED_IN + 2]
-        assert sorted(label for labels in seen for label in labels) == sorted(expected)
+        assert sorted(label for pairs in seen for _, label in pairs) == sorted(expected)
     elif is_torchrun:
-        check_coverage(seen)
-        ranks = read_log(results[0], "dance/ranks")
-        examples = [4 * sum(ranks[earlier] for earlier in ranks if earlier <= step) for step in range(STEPS)]
-        epoch_ends = [step for step in range(1, STEPS) if examples[step] // 60 > examples[step - 1] // 60]
-        assert list(read_log(results[0], "eval_loss")) == [*epoch_ends, STEPS]
+        assert list(read_log(results[0], "eval_loss")) == sorted({*check_coverage(seen), STEPS})
 
 
 @pytest.mark.slow
@@ -397,7 +403,7 @@ def with_accelerate(
             optimizer.zero_grad()
         if accelerator.sync_gradients:
             result.steps.append(attached.step)
-            note_batches(node, model)
+            note_batches(node, attached.step + 1, model)
             if attached.step == 8 and not returns:
                 accelerator.save_state("saved")
             if returns and node == 0:
@@ -420,7 +426,7 @@ def test_under_accelerate_a_node_returns_and_all_train_as_one() -> None:
     inputs = torch.stack([row["x"] for row in rows(60)])
     for step in range(STEPS):
         is_absent = KILLED_IN <= step < results[2].steps[0]
-        labels = [node_labels.pop(0) for node_labels in seen[: 3 - is_absent] for _ in range(2)]
+        labels = [pairs.pop(0)[1] for pairs in seen[: 3 - is_absent] for _ in range(2)]
         optimizer.param_groups[0]["lr"] = 0.1 * 0.9**step
         model(inputs[labels], torch.tensor(labels))["loss"].backward()
         optimizer.step()

@@ -14,6 +14,7 @@ from accelerate.utils import send_to_device
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
+from dance.distributed.members import find_world
 from dance.integrations import report
 from dance.integrations.members import MainProcess, act_alone
 from dance.integrations.patching import check_library
@@ -28,19 +29,24 @@ from dance.integrations.turns import Turns, follow_loaders
 _REQUIRED_ATTRIBUTES = ("_models", "_optimizers", "_schedulers", "_dataloaders", "_custom_objects", "step")
 
 
-def install(accelerator: Accelerator, options: Options, node_type: type[Node]) -> SynchronousAttachment:
+def install(accelerator: Accelerator, options: Options) -> SynchronousAttachment:
     check_library("accelerate", accelerator, _REQUIRED_ATTRIBUTES)
     check_nothing_prepared(accelerator)
-    return _AcceleratorAttachment(accelerator, options, node_type)
+    if options.own_data and find_world() is not None:
+        raise ValueError(
+            "attach: after Members.per_machine() a prepared loader is a shard, despite own_data=True; pass "
+            "Members.from_env()"
+        )
+    return _AcceleratorAttachment(accelerator, options)
 
 
 class _AcceleratorAttachment(SynchronousAttachment):
     """Drives the script's loop. What the accelerator has prepared by then is the state of the run."""
 
-    def __init__(self, accelerator: Accelerator, options: Options, node_type: type[Node]) -> None:
-        super().__init__(options, node_type)
+    def __init__(self, accelerator: Accelerator, options: Options) -> None:
+        super().__init__(options)
         self._accelerator = accelerator
-        self._ranks = Ranks(accelerator, options.members, follows_world=node_type.follows_world)
+        self._ranks = Ranks(accelerator, options.members)
         self._main_process = MainProcess(accelerator, options.members, self.patches)
         self._whole_loaders: dict[int, Iterable[Any]] = {}  # by the id of the prepared one
         self._number = options.members.node
@@ -122,8 +128,7 @@ class _AcceleratorAttachment(SynchronousAttachment):
             )
         models = nn.ModuleList(accelerator._models)
         self._num_optimizers = len(accelerator._optimizers)
-        slot_length = accelerator.gradient_accumulation_steps
-        node = self._node_type(self._settings, models, accelerator._optimizers, slot_length)
+        node = Node(self._settings, models, accelerator._optimizers, accelerator.gradient_accumulation_steps)
         self._adopt(node)
         return node
 
@@ -158,7 +163,7 @@ class _AcceleratorAttachment(SynchronousAttachment):
                     yield node.run.step
                     node.worker.average_missed()
                 finally:
-                    node.end_step()
+                    node.run.end_step()
         except GeneratorExit:  # the script has left its loop
             self._main_process.elect(node.final_nodes)
             raise

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sized
+import zlib
 from fractions import Fraction
 
 import torch
@@ -18,16 +18,24 @@ _BUCKET_NBYTES = 1 << 25
 _NO_STEP = -1
 
 
-def count_steps(args: TrainingArguments, loader: Sized, world: World) -> int:
-    """Returns the steps of ``num_train_epochs`` under DDP. Machines may differ in their batches."""
-    own_row = torch.tensor([len(loader), args.train_batch_size, args.gradient_accumulation_steps])
+def count_steps(args: TrainingArguments, num_batches: int, data_name: str, world: World) -> int:
+    """Returns the steps of ``num_train_epochs`` under DDP, over the dataset that takes most of them."""
+    data_key = zlib.crc32(data_name.encode())
+    own_row = torch.tensor([data_key, num_batches, args.train_batch_size, args.gradient_accumulation_steps])
     rows = own_row.repeat(world.size(), 1)
     world.operations.gather(list(rows), own_row)
+    keys = rows[:, 0]
+    epoch_steps = max(_count_epoch_steps(args, rows[keys == key, 1:]) for key in set(keys.tolist()))
+    return math.ceil(float(args.num_train_epochs) * max(epoch_steps, 1))
+
+
+def _count_epoch_steps(args: TrainingArguments, rows: torch.Tensor) -> int:
+    """Takes a row of each rank that divides one dataset. Machines may differ in their batches."""
     num_batches, batch_size, accumulation = rows[0].tolist()
     first_share = Fraction(batch_size * accumulation, int(rows[:, 1:].prod(1).sum()))
     round_batches = math.floor if args.dataloader_drop_last else math.ceil
     epoch_steps: int = math.ceil(round_batches(num_batches * first_share) / accumulation)
-    return math.ceil(float(args.num_train_epochs) * max(epoch_steps, 1))
+    return epoch_steps
 
 
 def share_best_model(trainer: Trainer, world: World, machine: Machine) -> None:

@@ -8,7 +8,6 @@ from typing import Any
 from dance.integrations.attachment import Attachment
 from dance.integrations.report import Notices
 from dance.integrations.synchronous.node import Node, Options
-from dance.integrations.synchronous.scheduled_node import ScheduledNode
 from dance.state.optimizer_states import Stateful
 
 
@@ -31,34 +30,35 @@ class SynchronousAttachment(Attachment):
     ``is_local_main_process`` or ``is_local_process_zero()``, or pass ``save_on_each_node=True``. If training
     ends without the first machine, the first one that is left becomes the main process, but gets no trackers.
 
-    With `dance.attach`, each machine is a node, and the script gets the ranks, collectives and sharded
-    loaders of DDP. Epochs become the number of steps that DDP would take, so a run reads fewer examples while
-    a machine is away. An evaluation over a prepared loader or ``get_eval_dataloader()`` then lacks that
-    machine's examples, but ``trainer.evaluate`` and ``trainer.predict`` read all examples at each rank, whose
-    default group then has no other, except in callbacks. With ``load_best_model_at_end``, a machine that
-    lacks the best checkpoint copies the weights from another. A further Trainer in the script is a single
-    process. Within a Trainer's own methods, such as ``compute_loss``, ``args.world_size`` is 1, and only
-    torch.distributed reaches the other ranks. ``torch.distributed.checkpoint`` writes a whole checkpoint at
-    each machine, so give each its own folder.
-
-    With `dance.integrations.attach` and ``Members.from_env()``, each process is a node, whose trainer is a
-    single process. It is rank 0 of a default group without others, so tell the nodes apart by the trainer's
-    ``process_index``, which is the node's number. This also takes streams, different data at each node, and
-    ``min_nodes``. Give a Trainer ``max_steps``, and use none of its collectives before ``attach``. The nodes
-    that are present divide each epoch in the order of ``data_seed``, but a node with data of its own
-    continues where it stopped. Each evaluates the whole evaluation set, and logs its own loss. Each reads the
-    whole of a stream, and the run waits while a returning node reads up to its position. With too few nodes a
+    The nodes with the same data divide each epoch in the order of ``data_seed``, in batches of any size
+    unless the sampler is a custom one, whose batches stay whole. The last step has smaller batches, and may
+    repeat a few examples. A node with data of its own continues where it stopped. Each reads the whole of a
+    stream, and the run waits while a returning node reads up to its position. With fewer than ``min_nodes`` a
     Trainer saves, waits ``wait_s`` for more, and raises PeerError; under Accelerate, pass ``save``.
+
+    With ``Members.per_machine()`` each machine is a node, and the script gets the ranks, collectives and
+    sharded loaders of DDP. Epochs become the number of steps that DDP would take, so a run reads fewer
+    examples while a machine is away. An evaluation over a prepared loader or ``get_eval_dataloader()`` then
+    lacks that machine's examples, but ``trainer.evaluate`` and ``trainer.predict`` read all examples at each
+    rank, whose default group then has no other, except in callbacks. With ``load_best_model_at_end``, a
+    machine that lacks the best checkpoint copies the weights from another. A further Trainer in the script is
+    a single process. Within a Trainer's own methods, such as ``compute_loss``, ``args.world_size`` is 1, and
+    only torch.distributed reaches the other ranks. ``torch.distributed.checkpoint`` writes a whole checkpoint
+    at each machine, so give each its own folder.
+
+    With ``Members.from_env()`` each process is a node, whose trainer is a single process. It is rank 0 of a
+    default group without others, so tell the nodes apart by the trainer's ``process_index``, which is the
+    node's number. Give a Trainer ``max_steps``, and use none of its collectives before ``attach``. Each node
+    evaluates the whole evaluation set, and logs its own loss.
 
     Attributes:
         states: Its `dance.synchronous.ElasticRun`; empty until training begins.
     """
 
-    def __init__(self, options: Options, node_type: type[Node] = ScheduledNode) -> None:
+    def __init__(self, options: Options) -> None:
         super().__init__(None, None, {})
         self.notices = Notices(at_every_rank=True)
         self._settings = options
-        self._node_type = node_type
         self._node: Node | None = None
         self._has_left = False
         self._objects: dict[str, Stateful] = {}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import io
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Any, TypedDict
+from typing import Any, NotRequired, TypedDict
 
 import torch
 
@@ -21,7 +21,7 @@ class NodeState(TypedDict):
     node: int
     step: int
     run: dict[str, Any]
-    schedule: dict[str, Any]
+    schedule: NotRequired[dict[str, Any]]  # the place in the data, up to version 0.13
 
 
 def get_node_folder(folder: str | Path, node: int) -> Path:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields
 from fractions import Fraction
@@ -17,11 +16,13 @@ from dance.codecs import Like
 from dance.distributed.members import Members
 from dance.integrations import report
 from dance.integrations.synchronous import checkpoints
+from dance.integrations.synchronous.reading import make_reader
 from dance.lowrank.look_ahead import Length
 from dance.synchronous.compression import parse_codec
+from dance.synchronous.ddp.reader import SharedReader
 from dance.synchronous.ddp.run import join_run
 from dance.synchronous.loop import Quorum
-from dance.synchronous.migration import convert_run
+from dance.synchronous.migration import convert_run, weighs_nodes_equally
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,11 +56,6 @@ class Options:
         parse_codec(parsed.codec)
         if not isinstance(parsed.members, Members):
             raise ValueError(f"attach: expected members such as Members.from_env(), got {parsed.members!r}")
-        if parsed.members.machine.size > 1:  # a `Schedule` would give all of them the same batches
-            raise ValueError(
-                f"attach: each process is a node here, but this machine has {parsed.members.machine.size} "
-                "ranks; pass Members.from_env(), or call dance.attach"
-            )
         if parsed.own_data not in (None, True, False):
             raise ValueError(f"attach: expected own_data to be True, False or None, got {parsed.own_data!r}")
         if parsed.equal_buffers not in (True, False):
@@ -69,19 +65,16 @@ class Options:
         return parsed
 
 
-class Node(ABC):
-    """This process in a run, which it joins when it is made. Its subclasses only divide the data.
+class Node:
+    """This process in a run, which it joins when it is made.
 
     Args:
         optimizers: With or without the wrappers of Accelerate.
-        slot_length: The batches of a step.
+        accumulation: The batches of a step.
     """
 
-    follows_world = False  # whether the collectives of a `World` know the steps of its run
-    takes_models_as_one = True  # or else each model of an Accelerator has its own rounds
-
     def __init__(
-        self, options: Options, model: nn.Module, optimizers: Sequence[Optimizer], slot_length: int
+        self, options: Options, model: nn.Module, optimizers: Sequence[Optimizer], accumulation: int
     ) -> None:
         self.run = join_run(
             model,
@@ -91,12 +84,14 @@ class Node(ABC):
             options.look_ahead,
             Quorum(min_nodes=options.min_nodes, wait_s=options.wait_s, save=options.save),
             equal_buffers=options.equal_buffers,
-            as_one=self.takes_models_as_one,
         )
         self.worker = self.run.worker
         self._number = options.members.node
         self._is_delegate = options.members.machine.is_delegate
-        self._slot_length = slot_length
+        self._accumulation = accumulation
+        self._own_data = options.own_data
+        self._reader: SharedReader | None = None
+        self._has_read = False
         self._has_ended = False
 
     @property
@@ -105,47 +100,57 @@ class Node(ABC):
         return self.run.nodes if self.worker.last_nodes else ()
 
     @property
-    @abstractmethod
     def epoch(self) -> Fraction | None:
         """The passes over the data so far; None for a stream without a length."""
+        has_length = self._reader is None or self._reader.source.size is not None
+        return self.worker.division.progress if has_length else None
 
-    @abstractmethod
     def open_data(self, loader: Iterable[Any], seed: int) -> None:
         """Call it before the first step."""
+        self._reader = make_reader(
+            loader, self.run.members, seed=seed, accumulation=self._accumulation, own_data=self._own_data
+        )
 
-    @abstractmethod
     def begin_step(self, total: int) -> bool:
         """Begins the run's step, if that is below ``total``. If not, all nodes end with equal tensors."""
+        return self.worker.begin_step(total, self._reader)
 
-    @abstractmethod
     def read_batches(self) -> list[Any]:
         """Returns this rank's batches of the step that has begun."""
+        reader = self._reader
+        assert reader is not None
+        if not self._has_read and self._is_delegate:
+            self._announce_sharers(reader.select_sharers(self.run.nodes))
+        self._has_read = True
+        batches = []
+        num_examples = 0
+        for _ in range(self._accumulation):
+            batches.append(reader.read())
+            num_examples += reader.num_examples
+        self.run.weight = 1 if weighs_nodes_equally(self.worker.division.former) else num_examples
+        return batches
 
-    @abstractmethod
-    def end_step(self) -> None: ...
+    def _announce_sharers(self, nodes: Sequence[int]) -> None:
+        if len(nodes) == 1:
+            report.say(f"node {self._number} reads all of its data")
+        else:
+            report.say(f"nodes {sorted(nodes)} divide one dataset; pass own_data=True if theirs differ")
 
-    @abstractmethod
     def go_to_epoch(self, epoch: float) -> None:
         """Continues from a checkpoint that shows only how many passes over the data it has made."""
-
-    def save_schedule(self) -> dict[str, Any]:
-        """Returns the place in the data, unless the state of the run has that."""
-        return {}
-
-    @abstractmethod
-    def load_schedule(self, schedule: Mapping[str, Any]) -> None: ...
+        self.worker.division.former = {"first_epoch": epoch}
 
     def load(self, state: checkpoints.NodeState) -> None:
         """Continues from the file of any node. The residuals of another are not delivered twice."""
         self.run.load_state_dict(convert_run(state["run"], state["node"], self.worker.models))
-        self.load_schedule(state["schedule"])
+        self.worker.division.forget_nodes()
+        if schedule := state.get("schedule"):
+            self.worker.division.former = schedule
 
     def write_checkpoint(self, folder: str | Path) -> None:
         """Writes this node's file into the ``folder`` of a checkpoint."""
         run = self.run
-        state = checkpoints.NodeState(
-            node=self._number, step=run.steps_done, run=run.state_dict(), schedule=self.save_schedule()
-        )
+        state = checkpoints.NodeState(node=self._number, step=run.steps_done, run=run.state_dict())
         checkpoints.write(folder, state)
 
     def record_checkpoint(self) -> None:
@@ -173,6 +178,8 @@ class Node(ABC):
         if self._has_ended:
             return
         self._has_ended = True
+        if self._reader is not None:
+            self._reader.close()
         figures = self.stats()
         self.run.close()
         if self._is_delegate:

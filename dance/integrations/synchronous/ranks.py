@@ -49,15 +49,15 @@ class View(NamedTuple):
 
 
 class Ranks:
-    """Keeps the default group if it is a `World` that the run follows, and else makes a single process.
+    """Keeps the default group if it is a `World`, and else makes a single process.
 
     Attributes:
         world: That group.
         launched: The view of DDP.
     """
 
-    def __init__(self, accelerator: Accelerator, members: Members, *, follows_world: bool) -> None:
-        self.world: World | None = find_world() if follows_world else None
+    def __init__(self, accelerator: Accelerator, members: Members) -> None:
+        self.world: World | None = find_world()
         self.launched = View.read()
         self._is_local = False  # whether the accelerator's gathers and reductions leave out the other ranks
         self._accelerator = accelerator

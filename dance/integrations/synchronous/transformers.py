@@ -7,7 +7,7 @@ unknown length, and is told when an epoch has ended, since that depends on how m
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable, Mapping, Sized
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -15,6 +15,7 @@ from typing import Any
 
 import torch
 from accelerate.utils import send_to_device
+from torch.utils.data import DataLoader
 from transformers import Trainer, TrainerCallback, TrainingArguments
 from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_callback import ExportableState
@@ -25,6 +26,7 @@ from dance.distributed.members import find_world
 from dance.integrations import report
 from dance.integrations.members import MainProcess
 from dance.integrations.patching import check_library
+from dance.integrations.sources import name_data
 from dance.integrations.synchronous import agreements, checkpoints
 from dance.integrations.synchronous.attachment import SynchronousAttachment
 from dance.integrations.synchronous.node import Node, Options
@@ -42,16 +44,16 @@ _SINGLE_PROCESS_METHODS = ("train", "get_train_dataloader", "save_model", "_save
 _Batches = tuple[list[Any], Any]  # and the number of their tokens, if the loss is divided by it
 
 
-def install(trainer: Trainer, options: Options, node_type: type[Node]) -> SynchronousAttachment:
+def install(trainer: Trainer, options: Options) -> SynchronousAttachment:
     check_library("transformers", trainer, _REQUIRED_ATTRIBUTES)
     _check_arguments(trainer.args, options)
-    if not node_type.follows_world or find_world() is None:
+    if find_world() is None:
         _check_without_world(trainer.args)
-    return _TrainerAttachment(trainer, options, node_type)
+    return _TrainerAttachment(trainer, options)
 
 
 def _check_without_world(args: TrainingArguments) -> None:
-    remedy = "or call dance.attach(trainer, members=dance.Members.per_machine())"
+    remedy = "or pass members=dance.Members.per_machine()"
     if args.max_steps <= 0:
         raise ValueError(f"attach: with members all nodes must end at the same step; set max_steps, {remedy}")
     if args.load_best_model_at_end:
@@ -74,10 +76,10 @@ def _check_arguments(args: TrainingArguments, options: Options) -> None:
 class _TrainerAttachment(SynchronousAttachment):
     """Keeps a node's trainer at the step of the run."""
 
-    def __init__(self, trainer: Trainer, options: Options, node_type: type[Node]) -> None:
-        super().__init__(replace(options, save=self._save_for_quorum), node_type)
+    def __init__(self, trainer: Trainer, options: Options) -> None:
+        super().__init__(replace(options, save=self._save_for_quorum))
         self._trainer = trainer
-        self._ranks = Ranks(trainer.accelerator, options.members, follows_world=node_type.follows_world)
+        self._ranks = Ranks(trainer.accelerator, options.members)
         self._whole_eval_loaders: dict[str, object] = {}
         self._checkpoint: str | None = None
         self._is_in_step = False
@@ -133,10 +135,14 @@ class _TrainerAttachment(SynchronousAttachment):
             )
             return original(trainer, *args, **kwargs)
 
-    def _plan_steps(self, original: Callable[..., object], args: TrainingArguments, loader: Sized) -> object:
+    def _plan_steps(
+        self, original: Callable[..., object], args: TrainingArguments, loader: DataLoader[Any]
+    ) -> object:
         with PatchSet() as patches:
             if args.max_steps <= 0 and self._ranks.world is not None:
-                patches.set(args, "max_steps", agreements.count_steps(args, loader, self._ranks.world))
+                name = name_data(loader.dataset, self._settings.members.node, self._settings.own_data)
+                num_steps = agreements.count_steps(args, len(loader), str(name.text), self._ranks.world)
+                patches.set(args, "max_steps", num_steps)
             return original(args, iter(()))
 
     @property
@@ -175,9 +181,7 @@ class _TrainerAttachment(SynchronousAttachment):
     def _start(self, loader: Iterable[Any]) -> None:
         trainer = self._trainer
         args = trainer.args
-        node = self._node_type(
-            self._settings, trainer.model, [trainer.optimizer], args.gradient_accumulation_steps
-        )
+        node = Node(self._settings, trainer.model, [trainer.optimizer], args.gradient_accumulation_steps)
         self._adopt(node)
         node.run.register(dance_scheduler=trainer.lr_scheduler, dance_trainer=_Decisions(trainer))
         if trainer.accelerator.scaler is not None:
@@ -196,7 +200,7 @@ class _TrainerAttachment(SynchronousAttachment):
     def _get_batch_samples(
         self, original: Callable[..., _Batches], _batches: object, num_batches: int, device: object
     ) -> _Batches:
-        """Begins a step, and returns the batches that the schedule gives this node."""
+        """Begins a step, and returns the batches of this rank."""
         trainer = self._trainer
         if not self._is_in_step and not self._begin_step():
             trainer.control.should_training_stop = True
@@ -250,7 +254,7 @@ class _TrainerAttachment(SynchronousAttachment):
         epoch = int(node.epoch or 0)
         if self._tokens_before_step is not None:
             self._trainer.state.num_input_tokens_seen = self._tokens_before_step + node.worker.total_tokens
-        node.end_step()
+        node.run.end_step()
         self._is_in_step = False
         self._has_own_weights = not node.worker.last_nodes
         if int(node.epoch or 0) > epoch:

@@ -7,15 +7,16 @@ Each machine is a node. Its ranks add up their gradients at its delegate, which 
     models        finds the groups of parameters
     backward      finds the end of each backward pass, and keeps DDP from communicating
     averaging     takes the mean within the machine, and then in a round
-    division      the place in the data, and which node reads which examples
+    division      the place in the data of all nodes; `places` says which node reads which examples
     enumeration   the loop of `run.enumerate`; `own_reader` reads this rank's loader as it is
-    reader        loads this rank's batches for `run.batches`
+    reader        loads this rank's batches for `run.batches` and for trainers
     agreement     ends nodes that read differently
     sized         gives both loops a length
     collectives   the script's own small collectives
 
 Terms:
 
+- A node's *source* is its dataset or stream. The nodes with the same source divide it.
 - A *queue* is the part of an epoch that one node has yet to read.
 - A node's *appetite* is the number of examples that it reads in a step.
 """

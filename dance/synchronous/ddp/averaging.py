@@ -23,7 +23,7 @@ class Report:
 
     Attributes:
         weight: Its share in the mean.
-        num_read, appetite, signature: See `Reading`.
+        num_read, appetite, epoch_size, signature: See `Reading`.
         num_missed: The ranks whose scripts will not apply this mean as the others do.
         num_tokens: Those that a trainer has counted in this step.
         compute_s: The mean time of a step without communication.
@@ -32,6 +32,7 @@ class Report:
     weight: float
     num_read: float
     appetite: float
+    epoch_size: float
     signature: float
     num_missed: float
     num_tokens: float
@@ -109,6 +110,7 @@ class Averaging:
             weight=weight,
             num_read=max(each.num_read for each in reports),
             appetite=min(each.appetite for each in reports),
+            epoch_size=report.epoch_size,
             signature=report.signature,
             num_missed=sum(each.num_missed for each in reports),
             num_tokens=sum(each.num_tokens for each in reports),

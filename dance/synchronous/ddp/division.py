@@ -1,143 +1,113 @@
-"""`Division`: gives each node its own examples of an epoch. All ranks keep an equal copy.
+"""`Division`: the place of a run in the data of all nodes. All ranks keep an equal copy.
 
-It deals in positions in the order of the epoch. Each node reads its queue from the front, as far as it
-likes, and reports that in the step's round. Queues are divided anew only between steps, and only if the nodes
-have changed or a queue runs short. So the unread examples of a lost node go to the others.
+Nodes may begin a step with different ideas of who is present, but agree on who took part in the last one. So
+a new node never changes what the others read in its first step.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
+from dataclasses import asdict
 from fractions import Fraction
-from itertools import chain
-from typing import TypedDict
+from typing import Any, TypedDict
 
-from dance.synchronous.migration import convert_division
+from dance.synchronous.ddp.places import Cursor, Queues, Reading, Source
+from dance.synchronous.migration import convert_division, convert_place
 
-type Queue = list[range]
+_NOBODY = -1  # holds the epoch of a source that new nodes bring, who do not know each other
 
 
 class DivisionState(TypedDict):
     epoch: int
     index: int
     ending_stage: int | None
-    size: int
-    num_columns: int
-    queues: dict[int, list[tuple[int, int]]]
-    appetites: dict[int, int]
-
-
-def count(queue: Queue) -> int:
-    return sum(map(len, queue))
-
-
-def cut(queue: Queue, length: int) -> tuple[Queue, Queue]:
-    """Returns the first ``length`` positions of a queue, and the others."""
-    front = []
-    back = []
-    for span in queue:
-        front.append(span[:length])
-        back.append(span[length:])
-        length = max(0, length - len(span))
-    return list(filter(None, front)), list(filter(None, back))
+    progress: list[int]
+    sources: dict[int, dict[str, Any]]
+    places: dict[str, dict[str, Any]]
+    former: dict[str, Any]
 
 
 class Division:
-    """The progress of a run through its data.
+    """The nodes with the same source divide it. One that no present node reads keeps its place.
 
     Attributes:
+        epoch: That of the script's loop.
         index: The batch with which the next step begins, if each rank reads its own loader.
         ending_stage: The ``stop`` of the loop over epochs that the nodes are leaving, if any.
-        size: The positions of the epoch; 0 until it is open.
-        num_columns: The nodes that have opened it.
+        progress: The passes over the data; with several sources over the one that takes most steps.
+        sources: Of the nodes of the last step; none when the run starts.
+        places: By the name of their source.
+        former: What a checkpoint without ``places`` shows of them, for `convert_place`.
     """
 
     def __init__(self) -> None:
         self.epoch = 0
         self.index = 0
         self.ending_stage: int | None = None
-        self.size = 0
-        self.num_columns = 1
-        self._queues: dict[int, Queue] = {}
-        self._appetites: dict[int, int] = {}  # of the nodes of the last step
+        self.progress = Fraction(0)
+        self.sources: dict[int, Source] = {}
+        self.places: dict[str, Queues | Cursor] = {}
+        self.former: dict[str, Any] = {}
 
-    @property
-    def readers(self) -> list[int]:
-        return sorted(self._appetites)
-
-    @property
-    def progress(self) -> Fraction:
-        """The epochs that were read so far."""
-        return self.epoch + (1 - Fraction(self._count_unread(), self.size) if self.size else Fraction(0))
-
-    def is_over(self, *, drops_last: bool) -> bool:
-        """Returns whether the open epoch has too few examples for another step."""
-        least = max(1, sum(self._appetites.values())) if drops_last else 1
-        return self.size > 0 and self._count_unread() < least
+    def is_over(self, source: Source) -> bool:
+        """Returns whether the open epoch of ``source`` has too few examples for another step."""
+        place = self.places.get(source.name)
+        return isinstance(place, Queues) and place.is_over(source)
 
     def go_to_epoch(self, epoch: int) -> None:
         self.epoch = epoch
         self.index = 0
-        self.size = 0
-        self._queues = {}
+        self.sources = {}  # the script may change its loader
+        for place in self.places.values():
+            if isinstance(place, Queues):
+                place.go_to_epoch(epoch)
 
-    def open(self, size: int, nodes: Sequence[int]) -> None:
-        """Divides an epoch among the nodes of the last step, or before the first step among ``nodes``."""
-        appetites = self._appetites or dict.fromkeys(nodes, 1)
-        self.size = size
-        self.num_columns = len(appetites)
-        self._divide([range(size)], appetites)
+    def forget_nodes(self) -> None:
+        """Notes that the run restarts, perhaps with other nodes or data."""
+        self.sources = {}
+        for place in self.places.values():
+            if isinstance(place, Cursor):
+                place.readers = []
 
-    def find_queues(self, nodes: Sequence[int]) -> dict[int, Queue]:
-        """Returns the queues in a step of ``nodes``.
+    def prepare(self, sources: Mapping[int, Source]) -> None:
+        """Gives the ``sources`` of a step's nodes a place from which they can be read."""
+        groups = _group(sources)
+        new_sources = [source for source in groups if source.name not in self.places]
+        for source in new_sources:
+            nodes = [_NOBODY] if self.sources else groups[source]
+            place = Cursor() if source.is_stream else Queues(self.epoch, nodes)
+            if former_state := convert_place(self.former, source, nodes):
+                place.load_state_dict(former_state)
+            self.places[source.name] = place
+        if new_sources and not self.sources:
+            passes = [self.places[source.name].count_passes(source) for source in groups if source.size]
+            self.progress = min(passes, default=Fraction(0))
+        for source in groups:
+            place = self.places[source.name]
+            if isinstance(place, Queues) and place.is_over(source):
+                place.go_to_epoch(place.epoch + 1)
 
-        The others may not know of a new node yet, so it gets positions that they will not reach in this step.
-        """
-        queues = dict(self._queues)
-        for node in sorted(set(nodes) - queues.keys()):
-            spare_counts = {
-                other: count(queue) - self._appetites.get(other, 0) for other, queue in queues.items()
-            }
-            giver = max(sorted(queues), key=spare_counts.__getitem__)
-            num_given = max(spare_counts[giver] + 1, 0) // 2
-            queues[giver], queues[node] = cut(queues[giver], count(queues[giver]) - num_given)
-        return queues
-
-    def advance(self, read_counts: Mapping[int, int], appetites: Mapping[int, int]) -> None:
-        """Ends a step in which the nodes have read so many positions of their queues."""
-        queues = self.find_queues(list(read_counts))
-        self._queues = {node: cut(queue, read_counts.get(node, 0))[1] for node, queue in queues.items()}
-        self._appetites = {node: max(1, appetite) for node, appetite in appetites.items()}
-        has_lost_node = self._queues.keys() != appetites.keys()
-        if has_lost_node or any(count(self._queues[node]) < appetites[node] for node in appetites):
-            unread = chain.from_iterable(self._queues.values())
-            self._divide(sorted(unread, key=lambda span: span.start), self._appetites)
-
-    def _count_unread(self) -> int:
-        return sum(map(count, self._queues.values()))
-
-    def _divide(self, unread: Queue, appetites: Mapping[int, int]) -> None:
-        """Makes queues that last for equally many steps."""
-        nodes = sorted(appetites)
-        total = count(unread)
-        lengths = {node: total * appetites[node] // sum(appetites.values()) for node in nodes}
-        for node in nodes[: total - sum(lengths.values())]:
-            lengths[node] += 1
-        self._queues = {}
-        for node in nodes:
-            self._queues[node], unread = cut(unread, lengths[node])
+    def advance(self, sources: Mapping[int, Source], readings: Mapping[int, Reading]) -> None:
+        """Ends a step in which nodes have made ``readings`` from their ``sources``."""
+        self.prepare(sources)
+        shares = []
+        for source, nodes in _group(sources).items():
+            place = self.places[source.name]
+            earlier_passes = place.count_passes(source)
+            place.advance({node: readings[node] for node in nodes})
+            shares.append(place.count_passes(source) - earlier_passes)
+        self.sources = dict(sources)
+        self.progress += min(filter(None, shares), default=0)
 
     def state_dict(self) -> DivisionState:
         return DivisionState(
             epoch=self.epoch,
             index=self.index,
             ending_stage=self.ending_stage,
-            size=self.size,
-            num_columns=self.num_columns,
-            queues={
-                node: [(span.start, span.stop) for span in queue] for node, queue in self._queues.items()
-            },
-            appetites=dict(self._appetites),
+            progress=list(self.progress.as_integer_ratio()),
+            sources={node: asdict(source) for node, source in self.sources.items()},
+            places={name: place.state_dict() for name, place in self.places.items()},
+            former=self.former,
         )
 
     def load_state_dict(self, state: DivisionState) -> None:
@@ -145,7 +115,18 @@ class Division:
         self.epoch = state["epoch"]
         self.index = state["index"]
         self.ending_stage = state["ending_stage"]
-        self.size = state["size"]
-        self.num_columns = state["num_columns"]
-        self._queues = {node: [range(*ends) for ends in queue] for node, queue in state["queues"].items()}
-        self._appetites = dict(state["appetites"])
+        self.progress = Fraction(*state["progress"])
+        self.sources = {node: Source(**source) for node, source in state["sources"].items()}
+        self.former = state["former"]
+        self.places = {}
+        for name, place_state in state["places"].items():
+            self.places[name] = Queues() if "queues" in place_state else Cursor()
+            self.places[name].load_state_dict(place_state)
+
+
+def _group(sources: Mapping[int, Source]) -> dict[Source, list[int]]:
+    """Returns the nodes of each source, as the first of them describes it."""
+    groups: dict[Source, list[int]] = {}
+    for node in sorted(sources):
+        groups.setdefault(sources[node], []).append(node)
+    return groups

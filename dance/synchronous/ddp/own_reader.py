@@ -8,7 +8,7 @@ from itertools import islice
 
 from torch.utils.data import DataLoader
 
-from dance.synchronous.ddp.reader import Reading
+from dance.synchronous.ddp.places import Reading
 from dance.synchronous.loading import is_stream, load_later_batches
 
 

@@ -337,7 +337,7 @@ class ElasticRun:
                 "DataLoader, or loop over run.enumerate(loader), which reads a loader as it is"
             )
         with closing(reader):
-            while not worker.division.is_over(drops_last=reader.drops_last):
+            while not worker.division.is_over(reader.source):
                 worker.meet()
                 if worker.division.epoch != epoch:  # the others have gone on while this machine was away
                     return

@@ -28,7 +28,8 @@ from dance.synchronous.ddp.collectives import ScriptCollectives
 from dance.synchronous.ddp.division import Division, DivisionState
 from dance.synchronous.ddp.models import Models, ModelState
 from dance.synchronous.ddp.own_reader import OwnReader
-from dance.synchronous.ddp.reader import QueueReader, Reading
+from dance.synchronous.ddp.places import Reading
+from dance.synchronous.ddp.reader import SharedReader
 from dance.synchronous.ddp.step import Step
 from dance.synchronous.lockstep import LockstepState
 from dance.synchronous.loop import Loop, Quorum
@@ -40,7 +41,7 @@ _ADVICE = (
     ". Decide by values from run.mean or dist.all_reduce, call these at all ranks, and leave out a batch "
     "with run.skip_batch(). Under run.enumerate all ranks need equally many batches"
 )
-type Reader = QueueReader | OwnReader[Any]
+type Reader = SharedReader | OwnReader[Any]
 
 
 class WorkerState(TypedDict):
@@ -189,7 +190,7 @@ class Worker:
         self._follow_delegate(gives_state=gives_state)
         self.members.progress.end_meeting(self.nodes)
 
-    def begin_step(self, total: float, reader: QueueReader | None = None) -> bool:
+    def begin_step(self, total: float, reader: SharedReader | None = None) -> bool:
         """Begins the run's step, if that is below ``total``. If not, all ranks end with equal tensors."""
         self.meet(total)
         while self.state.step >= total:
@@ -210,7 +211,7 @@ class Worker:
         """Begins a step, just after `meet`. With a ``reader`` it uses that one's batches."""
         self.reader = reader
         self.division.ending_stage = None
-        if isinstance(reader, QueueReader):
+        if isinstance(reader, SharedReader):
             reader.begin_step(self.division, self.nodes)
         if self._loop is not None:
             self._loop.begin_step()
@@ -259,12 +260,16 @@ class Worker:
         if is_void:
             return
         reports = self._averaging.reports if step.averaged_groups else {}
-        earlier_nodes = self.division.readers if isinstance(reader, QueueReader) else self.last_nodes
+        earlier_nodes = self.last_nodes
+        compared_reports = reports
+        if isinstance(reader, SharedReader):
+            earlier_nodes = tuple(self.division.places[reader.sources[self.members.node].name].readers)
+            compared_reports = {node: reports[node] for node in reader.select_sharers(reports)}
         self.last_nodes = tuple(reports)
         self.state.step += 1
         self.state.steps_by_node.update(self.last_nodes)
         if reader is not None and reports:
-            check_signatures(reports, self.members.node, earlier_nodes, reader.describe_mismatch())
+            check_signatures(compared_reports, self.members.node, earlier_nodes, reader.describe_mismatch())
             _advance(self.division, reader, reports)
 
     def _follow_delegate(self, *, gives_state: bool) -> None:
@@ -314,7 +319,7 @@ class Worker:
             return
         step = self._require_step("a backward pass")
         step.passed_groups.update(is_synced_by_group)
-        if isinstance(self.reader, QueueReader):
+        if isinstance(self.reader, SharedReader):
             step.count_batch(self.reader.reading.num_read, self.reader.num_examples)
         for name, is_synced in is_synced_by_group.items():
             if is_synced:
@@ -376,6 +381,8 @@ class Worker:
             self.nodes = (self.members.node,)
             return
         self.nodes = tuple(reports)
+        if isinstance(self.reader, SharedReader):
+            self.reader.add_nodes(reports)
         late_nodes = [node for node, report in reports.items() if report.num_missed]
         is_late = self.members.node in late_nodes
         self._needs_state |= is_late and self.machine.size > 1
@@ -447,5 +454,8 @@ def _advance(division: Division, reader: Reader, reports: Mapping[int, Report]) 
     if isinstance(reader, OwnReader):
         division.index = reader.index + 1
         return
-    read_counts = {node: int(report.num_read) for node, report in reports.items()}
-    division.advance(read_counts, {node: int(report.appetite) for node, report in reports.items()})
+    readings = {
+        node: Reading(int(report.num_read), int(report.appetite), int(report.epoch_size))
+        for node, report in reports.items()
+    }
+    division.advance({node: reader.sources[node] for node in reports}, readings)
