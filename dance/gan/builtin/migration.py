@@ -71,7 +71,7 @@ def migrate_expert(
 ) -> None:
     """Writes what `Expert.save` would, for a node of a run over a network or offline."""
     g_node, players = _load_players(folder, saved.tensors, config, image_shape)
-    post = {name: saved.meta[name] for name in saved.meta.keys() & {"traffic", "links"}}
+    post = {name: saved.meta[name] for name in saved.meta.keys() & {"traffic"}}
     objects = {"g_node": g_node.state_dict(), "plan": strip_prefix("plan.", saved.tensors), "post": post}
     save_rank(target, node, "data-parallel", players, Progress(g_node.average.rounds, objects))
 

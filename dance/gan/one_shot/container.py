@@ -68,7 +68,7 @@ class File:
         except ValueError as error:
             raise self.make_error(str(error)) from None
 
-    def read_packet(self, index: int, codec: Codec | None, shape: Sequence[int]) -> Packet:
+    def read_packet(self, index: int, codec: Codec, shape: Sequence[int]) -> Packet:
         """Returns a packet. Raises DanceError unless it is valid float32 of this shape, in this codec."""
         try:
             return Packet.from_bytes(self.packets[index], (codec, tuple(shape), "float32"))

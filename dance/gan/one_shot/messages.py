@@ -24,9 +24,9 @@ FP16 = dance.codec("fp16")
 
 
 class Slot(NamedTuple):
-    """The codec of a packet, or None if its sender chooses that, and its shape."""
+    """The codec and the shape of a packet."""
 
-    codec: Codec | None
+    codec: Codec
     shape: Sequence[int]
 
 

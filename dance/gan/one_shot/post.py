@@ -16,11 +16,11 @@ from typing import Any
 
 from dance.base.records import convert
 from dance.base.site_names import INVITATION_VARIABLE, get_site_names, is_invited
-from dance.distributed.exchange import raw_nbytes
+from dance.distributed.exchange import Traffic, raw_nbytes
 from dance.errors import PeerError
 from dance.gan.builtin.config import HUB
 from dance.gan.builtin.meeting import SILENT_S, RunMeeting
-from dance.gan.builtin.output.rows import REPORT, Row, make_row, write_sent
+from dance.gan.builtin.output.rows import REPORT, Row, is_spent, write_sent
 from dance.gan.builtin.process import say
 from dance.gan.builtin.session import Session
 from dance.gan.builtin.simulate.network import Network
@@ -85,7 +85,10 @@ class Post:
         return [self._make_row(node) for node in self._session.nodes]
 
     def _make_row(self, node: int) -> Row:
-        return make_row(self._exchange, node, self.losses.get(node), self.network.used_codecs[node])
+        return self.network.make_row(node, self.losses.get(node))
+
+    def is_spent(self) -> bool:
+        return is_spent(self._session.config, self.list_rows, self.network.virtual_s)
 
     def metrics(self) -> dict[str, Any]:
         """Returns the simulated time, for metrics.jsonl."""
@@ -101,21 +104,21 @@ class Post:
         """Returns the entries for the metadata of a node's checkpoint."""
         traffic = self._exchange.counts.state_dict()
         traffic["rows"] = [row for row in traffic["rows"] if row[0] == node]
-        links = self._exchange.links.state_dict(node)
-        meta = {"traffic": traffic, "codecs": self.network.used_codecs[node], "links": links}
+        meta = {"traffic": traffic, "codecs": self.network.used_codecs[node]}
         if node == HUB and self._session.meeting is None:
             meta["clock"] = self._exchange.state_dict()
         return meta
 
-    def restore(self, metas: Mapping[int, Mapping[str, Any]]) -> None:
-        """Takes what `describe` has returned, by node."""
+    def restore(self, node: int, meta: Mapping[str, Any]) -> None:
+        """Takes what `describe` has returned."""
         exchange = self._exchange
-        rows = [row for meta in metas.values() for row in meta.get("traffic", {"rows": []})["rows"]]
-        exchange.counts.load_state_dict({**exchange.counts.state_dict(), "rows": rows})
-        for node, meta in metas.items():
-            self.network.used_codecs[node] = dict(meta.get("codecs", {}))
-            exchange.links.load_state_dict(meta.get("links", []))
-        clock = metas.get(HUB, {}).get("clock")
+        traffic = Traffic()
+        traffic.load_state_dict(meta.get("traffic", {"rows": []}))
+        for (owner, kind), count in traffic.items():
+            if owner == node:
+                exchange.counts.add(node, kind, count)
+        self.network.used_codecs[node] = dict(meta.get("codecs", {}))
+        clock = meta.get("clock")
         if clock is not None and len(clock["clock_s"]) == exchange.num_nodes:
             exchange.load_state_dict(clock)
 

@@ -244,13 +244,13 @@ def test_bytes_are_those_of_its_messages(tmp_path: Path) -> None:
     assert result.summary["generators_bytes"] == 3 * 4 * numel  # float32
 
 
-def test_auto_sends_a_generator_as_the_codec_that_it_chooses_would(tmp_path: Path) -> None:
-    """Without a measured link that is the smallest one."""
-    config = replace(CONFIG, experts=ExpertsConfig(plan="none"))
+def test_auto_takes_the_default_codecs(tmp_path: Path) -> None:
+    """So a simulation sends what real processes do, whose links nothing has measured."""
+    images = [coloured(150, seed=seed) for seed in range(3)]
     auto, fixed = (
-        trained(config, noise_images([20, 30, 25]), tmp_path / name, codecs={"model": name})
-        for name in ("auto", "int4")
+        trained(CONFIG, images, tmp_path / str(codec), codec=codec, links="1gbit") for codec in ("auto", None)
     )
+    assert auto.summary["codecs"] == fixed.summary["codecs"]
     torch.testing.assert_close(saved(auto, 0), saved(fixed, 0), rtol=0, atol=0)
 
 

@@ -12,6 +12,7 @@ import pytest
 import torch
 from scipy.special import ndtr
 from scipy.stats import kstest, rankdata
+from sessions import session_of
 from torch import Tensor
 
 from dance.data import ImageData, load
@@ -20,7 +21,7 @@ from dance.gan import RunConfig
 from dance.gan.builtin.data.node_data import NodeData, run_data
 from dance.gan.builtin.launch.agreement import check_data
 from dance.gan.builtin.models.normals import Fitted
-from dance.gan.one_shot.offline.private import fit_locally
+from dance.gan.one_shot.private import method
 from dance.gan.one_shot.private.budget import compose, delta_of, epsilon_of, noise_for
 from dance.gan.one_shot.private.node import Node
 from dance.gan.one_shot.private.noise import Draw, from_system, released
@@ -208,19 +209,21 @@ def test_who_reads_the_message_of_a_small_node_finds_members_only_without_noise(
 
 @pytest.mark.parametrize(("noisy", "least", "most"), [(False, 0.95, 1.0), (True, 0.45, 0.55)])
 def test_who_has_the_generator_of_a_small_node_finds_members_only_without_noise(
-    noisy: bool, least: float, most: float
+    noisy: bool, least: float, most: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """At epsilon 1, by how likely the generator is to draw an image."""
     images = load("digits").images
-    terms = PrivacyParams((1, 8, 8), 1, 1.0 if noisy else 1e4, 1e-5)
+    config = RunConfig(algorithm="moments", epsilon=1.0 if noisy else 1e4, d_nodes=1, num_classes=1)
+    if not noisy:
+        monkeypatch.setattr(method, "from_system", lambda count: torch.zeros(count).double())
     found = []
     for seed in range(5 if noisy else 1):
         order = torch.randperm(len(images), generator=torch.Generator().manual_seed(seed))
         members, others = images[order].split(600)[:2]
         data = NodeData(images=members, labels=torch.zeros(600, dtype=torch.int64))
-        fitted, _ = fit_locally(
-            data, terms, seed, from_system if noisy else lambda count: torch.zeros(count).double()
-        )
+        moments = method.Moments(session_of(config, [data]), is_offline=True)
+        moments.run()
+        fitted = moments.hub.fitted
         found.append(auc(*(likelihood(fitted, rows.flatten(1).double() / 2) for rows in (members, others))))
     # An AUC of 600 and 600 images has a standard deviation of 0.017, their mean one of 0.008.
     assert least <= np.mean(found) <= most

@@ -69,15 +69,22 @@ class Result:
 
 def find_next_pause(config: RunConfig, rounds_done: int) -> int:
     """Returns the next round after which the run evaluates, saves or ends."""
-    return min(
-        _find_next_evaluation(config, rounds_done),
-        _find_next_multiple(config.checkpoint_every or config.rounds, rounds_done),
-        config.rounds,
-    )
+    evaluation = _find_next_evaluation(config, rounds_done)
+    return min(evaluation, _find_next_checkpoint(config, rounds_done), config.rounds)
 
 
-def is_evaluated(config: RunConfig, rounds_done: int) -> bool:
-    return _find_next_evaluation(config, rounds_done - 1) == rounds_done
+def is_evaluated(config: RunConfig, rounds_done: int, since: int | None = None) -> bool:
+    """Returns whether an evaluation is due after this round, or has fallen due ``since`` an earlier one."""
+    return _find_next_evaluation(config, rounds_done - 1 if since is None else since) <= rounds_done
+
+
+def is_saved(config: RunConfig, rounds_done: int, since: int | None = None) -> bool:
+    """Like `is_evaluated`, for a checkpoint."""
+    return _find_next_checkpoint(config, rounds_done - 1 if since is None else since) <= rounds_done
+
+
+def _find_next_checkpoint(config: RunConfig, rounds_done: int) -> int:
+    return _find_next_multiple(config.checkpoint_every or config.rounds, rounds_done)
 
 
 def _find_next_evaluation(config: RunConfig, rounds_done: int) -> int:
@@ -133,7 +140,6 @@ class Output(ExitStack):
     Attributes:
         summary: The content of summary.json, after `end`.
         saved: The generator of the run that is resumed, if it has saved one.
-        saves_generator: Whether `record` and `end` store the generator, or else the caller.
     """
 
     def __init__(
@@ -151,7 +157,7 @@ class Output(ExitStack):
         super().__init__()
         self.summary: dict[str, Any] = {}
         self.saved = None
-        self.saves_generator = config.algorithm != "experts"
+        self._saves_generator = config.algorithm != "experts"  # whose hub calls `store`, with its own state
         self._config = config
         self._run_id = run_id
         self._stop = stop
@@ -214,20 +220,6 @@ class Output(ExitStack):
         self._is_spent = is_spent(self._config, list_rows, seconds)
         return self._is_spent
 
-    def saves_at(self, rounds_done: int) -> bool:
-        interval = self._config.checkpoint_every
-        return interval > 0 and rounds_done % interval == 0
-
-    def is_due(self, rounds_done: int) -> bool:
-        """Returns whether `record` has anything to do."""
-        if rounds_done >= self._config.rounds:
-            return False
-        return self.saves_at(rounds_done) or self._evaluates_at(rounds_done)
-
-    def _evaluates_at(self, rounds_done: int) -> bool:
-        """Returns whether an evaluation has fallen due since the last `record`."""
-        return _find_next_evaluation(self._config, self._recorded_round) <= rounds_done
-
     def record(
         self, rounds_done: int, rows: Sequence[Row], generator: FinishedGenerator | None, **metrics: Any
     ) -> None:
@@ -237,16 +229,15 @@ class Output(ExitStack):
         """
         self._usage.halt()
         line = self._make_line(rounds_done, rows, generator, metrics)
-        interval = self._config.checkpoint_every or self._config.rounds
         is_first = not self._config.simulate and checkpoint.latest(self._config.folder, HUB) is None
-        is_due = is_first or rounds_done // interval > self._recorded_round // interval
-        if generator is not None and self.saves_generator and is_due:
+        is_due = is_first or is_saved(self._config, rounds_done, since=self._recorded_round)
+        if generator is not None and self._saves_generator and is_due:
             self.store(generator.tensors, rounds_done, {})
-        if self._evaluates_at(rounds_done):
+        if is_evaluated(self._config, rounds_done, since=self._recorded_round):
             try:
                 self._folder.evaluate(generator, line)
             except NonFiniteError:
-                raise self.explain_divergence("generated images", rounds_done) from None
+                raise explain_divergence(self._config, "generated images", rounds_done) from None
             self._print_line()
         self._recorded_round = rounds_done
         self._usage.start()
@@ -266,7 +257,7 @@ class Output(ExitStack):
         config = self._config
         self._usage.halt()
         line = self._make_line(rounds_done, rows, generator, metrics)
-        if self.saves_generator:
+        if self._saves_generator:
             self.store(generator.tensors, rounds_done, {})
         outcome = {
             "interrupted": has_work_left or (rounds_done < config.rounds and not self._is_spent),
@@ -284,11 +275,8 @@ class Output(ExitStack):
         try:
             self.summary = self._folder.end(generator, line, outcome, reuse=is_unchanged)
         except NonFiniteError:
-            raise self.explain_divergence("generated images", rounds_done) from None
+            raise explain_divergence(config, "generated images", rounds_done) from None
         self._print_line()
-
-    def explain_divergence(self, subject: str, rounds_done: int) -> NonFiniteError:
-        return explain_divergence(self._config, subject, rounds_done)
 
     def _make_line(
         self,
@@ -298,7 +286,7 @@ class Output(ExitStack):
         metrics: Mapping[str, Any],
     ) -> dict[str, Any]:
         if generator is not None and any(tensor.isnan().any() for tensor in generator.tensors.values()):
-            raise self.explain_divergence("the generator's parameters", rounds_done)
+            raise explain_divergence(self._config, "the generator's parameters", rounds_done)
         self.note_rows(rows)
         all_rows = [self._rows[node] for node in sorted(self._rows)]
         line = make_line(all_rows, self._config, rounds_done, self.seconds)

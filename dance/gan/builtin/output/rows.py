@@ -8,10 +8,10 @@ import os
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from statistics import fmean
-from typing import Any, Protocol, TypedDict
+from typing import Any, TypedDict
 
 from dance.base.files import write_atomic
-from dance.distributed.exchange import Count, Meters, Traffic
+from dance.distributed.exchange import Count
 from dance.gan.builtin.config import HUB, RunConfig
 from dance.gan.builtin.output.commands import RUN
 from dance.gan.builtin.process import say
@@ -60,16 +60,6 @@ class Row(TypedDict):
     rates: dict[str, float]  # in Mbit/s, by link, such as "1->0"
 
 
-class Carrier(Protocol):
-    """What counts and times the messages of nodes, such as an `Exchange`."""
-
-    @property
-    def counts(self) -> Traffic: ...
-
-    @property
-    def links(self) -> Meters: ...
-
-
 def build_row(
     node: int,
     counts: Mapping[str, Count],
@@ -93,12 +83,6 @@ def build_row(
         codecs=dict(codecs),
         rates={f"{source}->{target}": round(rate, 3) for rate, (source, target) in links[:_MAX_RATES]},
     )
-
-
-def make_row(carrier: Carrier, node: int, losses: Sequence[float] | None, codecs: Mapping[str, str]) -> Row:
-    counts = {kind: count for (owner, kind), count in carrier.counts.items() if owner == node}
-    rates = {link: meter.rate_mbps for link, meter in carrier.links.items() if link[1] == node}
-    return build_row(node, counts, rates, losses, codecs)
 
 
 def make_line(rows: Sequence[Row], config: RunConfig, rounds_done: int, seconds: float) -> dict[str, Any]:

@@ -17,8 +17,8 @@ from dance.gan.builtin.config import HUB
 from dance.gan.builtin.migration import RESIDUAL
 from dance.gan.builtin.models.build import net_shape
 from dance.gan.builtin.output.finished import FinishedGenerator
-from dance.gan.builtin.output.reports import Saver
-from dance.gan.builtin.output.rows import Row, make_row
+from dance.gan.builtin.output.reports import Saver, explain_divergence, find_next_pause, is_saved
+from dance.gan.builtin.output.rows import Row
 from dance.gan.builtin.output.usage import Usage
 from dance.gan.builtin.painting import decode_fit, encode_fit
 from dance.gan.builtin.recipes import choose_codec, choose_recipe, weigh_sites
@@ -70,13 +70,15 @@ class _Simulation:
         output = self.output
         output.begin(self.rounds_done)
         while self._goes_on():
+            pause = find_next_pause(self.config, self.rounds_done)
             self._train_round()
             output.advance(self.rounds_done)
-            if output.saves_at(self.rounds_done):
+            if pause > self.rounds_done or pause == self.config.rounds:
+                continue
+            if is_saved(self.config, pause):
                 self._check_weights()
-                self._saver.save(self._save, self.rounds_done)
-            if output.is_due(self.rounds_done):
-                output.record(self.rounds_done, self._list_rows(), self._finish(), **self._measure())
+                self._saver.save(self._save, pause)
+            output.record(pause, self._list_rows(), self._finish(), **self._measure())
         if self.rounds_done > self._saved_round:
             self._check_weights()
             self._save()
@@ -97,7 +99,7 @@ class _Simulation:
         try:
             self.layout.train_round(self.rounds_done)
         except NonFiniteError:  # which speaks of packets
-            raise self.output.explain_divergence("messages between nodes", self.rounds_done + 1) from None
+            raise explain_divergence(self.config, "messages between nodes", self.rounds_done + 1) from None
         self.rounds_done += 1
         if self.rounds_done % _CHECK_EVERY == 0 and not are_finite(
             [x.d_node.d_loss for x in self.sites.values()]
@@ -108,7 +110,7 @@ class _Simulation:
         for node in self.nodes.values():
             if not are_finite([node.weights]):
                 name = "generator" if are_finite([node.d_weights]) else "discriminator"
-                raise self.output.explain_divergence(f"the {name}'s parameters", self.rounds_done)
+                raise explain_divergence(self.config, f"the {name}'s parameters", self.rounds_done)
 
     def _decide(self) -> None:
         """Continues the adaptive layout with its second row. The hub takes the optimizer of a site."""
@@ -142,11 +144,7 @@ class _Simulation:
         losses = {
             node: (float(site.d_node.d_loss), float(site.d_node.g_loss)) for node, site in self.sites.items()
         }
-        network = self.network
-        return [
-            make_row(network.exchange, node, losses.get(node), network.used_codecs[node])
-            for node in self.nodes
-        ]
+        return [self.network.make_row(node, losses.get(node)) for node in self.nodes]
 
     def _measure(self) -> dict[str, Any]:
         return {"virtual_s": self.network.virtual_s, **self.main.decision.metrics()}

@@ -32,7 +32,7 @@ from dance.gan.attached.links.policy import Adaptive
 from dance.gan.builtin.config import HUB, RunConfig
 from dance.gan.builtin.config.simulation import parse_computing
 from dance.gan.builtin.d_node import Match
-from dance.gan.builtin.output.rows import KINDS
+from dance.gan.builtin.output.rows import KINDS, Row, build_row
 from dance.policy.base import Send, ask
 
 Edge = tuple[int, int]  # the source and the target
@@ -202,6 +202,10 @@ class Network:
 
     def get_counts(self, node: int) -> dict[str, Count]:
         return {kind: count for (owner, kind), count in self.exchange.counts.items() if owner == node}
+
+    def make_row(self, node: int, losses: Sequence[float] | None) -> Row:
+        rates = {link: meter.rate_mbps for link, meter in self.exchange.links.items() if link[1] == node}
+        return build_row(node, self.get_counts(node), rates, losses, self.used_codecs[node])
 
     def state_dict(self) -> dict[str, Any]:
         """Leaves out what the policies have learned, since the engine also measures its links anew."""

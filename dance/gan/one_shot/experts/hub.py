@@ -13,8 +13,8 @@ from collections.abc import Mapping, Sequence
 import torch
 from torch import Tensor, nn
 
-from dance.codecs import Codec
 from dance.codecs.packet import derive_seed
+from dance.distributed.members import outliers, size_of
 from dance.gan.builtin.config import HUB, RunConfig
 from dance.gan.builtin.models.build import build_generator, build_student, net_shape
 from dance.gan.builtin.models.gaussians import is_valid_fit
@@ -37,7 +37,7 @@ from dance.gan.builtin.process import node_device, say
 from dance.gan.common.torch_defaults import rng, seeded
 from dance.gan.one_shot.container import File
 from dance.gan.one_shot.experts.plan import make_plan
-from dance.gan.one_shot.experts.summary import EXPERT, Summary
+from dance.gan.one_shot.experts.summary import CENTRE, EXPERT, Summary, get_codec, read_summary
 from dance.gan.one_shot.messages import Packets, Slot, decode, decode_packet, fit_form
 
 BATCH = 128
@@ -64,21 +64,37 @@ class Hub:
         self._fits: dict[int, Fit] = {}  # the sketches of painters
         self._student: dict[str, Tensor] = {}
 
-    def plan(self, summaries: Mapping[int, Packets]) -> dict[int, Tensor]:
+    def plan(self, summaries: Mapping[int, File]) -> dict[int, Tensor]:
         """Returns the weights of each node's clusters, and sets its share; a lost node keeps its own."""
+        settings = self.config.experts
+        codec = get_codec(self.config, CENTRE)
+        messages = [
+            read_summary(file, self.shape, codec, by_features=settings.plan == "features")
+            for file in summaries.values()
+        ]
         sizes = [self.sizes[node - 1] for node in summaries]
         seed = derive_seed(self.config.seed, 0, HUB, "centre", "plan")
-        min_images = self.config.experts.least_images
         plan = make_plan(
-            list(map(Summary.decode, summaries.values())), sizes, min_images=min_images, seed=seed
+            list(map(Summary.decode, messages)), sizes, min_images=settings.least_images, seed=seed
         )
         for node, share in zip(summaries, plan.shares, strict=True):
             self.shares[node - 1] = share * (sum(sizes) / sum(self.sizes))
         return dict(zip(summaries, plan.weights, strict=True))
 
-    def read_generator(self, file: File, codec: Codec | None) -> Packets:
+    def receive(self, files: Mapping[int, File]) -> list[int]:
+        """Adds the generators in these files, and returns their nodes. Outliers are left out."""
+        generators = {node: self._read_generator(file) for node, file in files.items()}
+        if self.config.outlier is not None and generators:
+            sizes = {node: size_of(message[EXPERT]) for node, message in generators.items()}
+            for node, reason in outliers(sizes, self.config.outlier).items():
+                say(f"the generator of node {node} is left out: {reason}")
+                del generators[node]
+        self.add(generators)
+        return list(generators)
+
+    def _read_generator(self, file: File) -> Packets:
         """Returns the result of `Expert.encode_generator` in a file. Raises DanceError for any other."""
-        form = {EXPERT: Slot(codec, self.initial_theta.shape)}
+        form = {EXPERT: Slot(get_codec(self.config, "model"), self.initial_theta.shape)}
         if not self.config.paints:
             return file.read_message(form)
         message = file.read_message(form | fit_form(layout(net_shape(self.config, self.shape))))
@@ -86,7 +102,7 @@ class Hub:
             raise file.make_error("its sketches have no images, or unknown classes")
         return message
 
-    def receive(self, generators: Mapping[int, Packets]) -> None:
+    def add(self, generators: Mapping[int, Packets]) -> None:
         """Adds these generators to those received earlier. It changes no dict, so a copy can preview some."""
         thetas = dict(self.thetas)
         fits = dict(self._fits)

@@ -1,7 +1,8 @@
 """Experts in a run: each node sends its summary, trains alone by the hub's plan, and sends its generator.
 
-No node depends on another. At each pause of the run a node sends a report, which has its generator if that is
-wanted. It trains on meanwhile, and sends the next one when the hub has confirmed the last.
+These are the steps of `dance by-hand`, whose files travel by the `Post`. No node depends on another.
+At each pause of the run a node sends a report, which has its generator if that is wanted. It trains on
+meanwhile, and sends the next one when the hub has confirmed the last.
 """
 
 from __future__ import annotations
@@ -9,49 +10,32 @@ from __future__ import annotations
 import copy
 from collections.abc import Mapping
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 import torch
 
 import dance
-from dance.bandwidth import LinkMeter
 from dance.base.records import Count
-from dance.codecs import Codec
-from dance.distributed.members import outliers, size_of
 from dance.errors import PeerError
 from dance.gan.attached.saving.checkpoint_files import CheckpointFiles
-from dance.gan.builtin.config import HUB, ROUND_MS, RunConfig
+from dance.gan.builtin.config import HUB, RunConfig
 from dance.gan.builtin.config.simulation import WHOLE
 from dance.gan.builtin.data.folders import find_differing_node
 from dance.gan.builtin.models.build import build_generator, build_student, is_custom
 from dance.gan.builtin.models.weights import flatten
 from dance.gan.builtin.output.finished import FinishedGenerator
-from dance.gan.builtin.output.reports import Output, Saver, explain_divergence, find_next_pause, is_evaluated
-from dance.gan.builtin.output.rows import is_spent
+from dance.gan.builtin.output.reports import Output, find_next_pause, is_evaluated, is_saved
 from dance.gan.builtin.process import say
 from dance.gan.builtin.session import Session
 from dance.gan.common.meeting import SharedError
 from dance.gan.one_shot.container import File
 from dance.gan.one_shot.experts.hub import Hub
 from dance.gan.one_shot.experts.node import Expert
-from dance.gan.one_shot.experts.summary import (
-    CENTRE,
-    CLUSTERS,
-    EXPERT,
-    WEIGHT,
-    read_summary,
-    read_weights,
-)
+from dance.gan.one_shot.experts.summary import CENTRE, CLUSTERS, WEIGHT, get_codec, read_weights
+from dance.gan.one_shot.experts.training import Node, train_to_pause
 from dance.gan.one_shot.messages import NONE, Packets
 from dance.gan.one_shot.post import Post, open_post
-from dance.policy import Auto, Send
-from dance.policy.base import ask
 
-# The codecs among which "auto" chooses, least lossy first.
-_CANDIDATES = {CENTRE: ("none", "bf16", "int8"), EXPERT: ("none", "bf16", "int8", "int4")}
-_ROUNDS_IN_A_ROW = 10  # A simulated node keeps its weights in the cache for so long.
-_MAX_ROLLBACKS = 3  # of a process whose model is no longer finite
 _WEIGHT_TOLERANCE = 1e-4  # the root mean square difference that rounding can explain
 
 
@@ -69,7 +53,6 @@ def train(session: Session) -> None:
     post = open_post(session)
     nodes = [_Node(session, post, node) for node in post.local_nodes]
     hub = None if session.output is None else _Hub(session, post, session.output, nodes)
-    post.restore({party.node: party.saved_post for party in (*nodes, hub) if party})
     for node in nodes:
         node.send_summary()
     if hub is not None:
@@ -80,9 +63,7 @@ def train(session: Session) -> None:
     is_over = False
     while not is_over:
         if nodes:
-            is_over = _train_to_pause(session, post, nodes)
-            for node in nodes:
-                node.report(is_last=is_over)
+            is_over = train_to_pause(session, nodes, post.is_spent)
         if hub is not None:
             is_over = hub.collect()
     if hub is not None:
@@ -106,60 +87,28 @@ def _check_initial_weights(session: Session) -> None:
         )
 
 
-def _train_to_pause(session: Session, post: Post, nodes: list[_Node]) -> bool:
-    """Returns whether these nodes have ended."""
-    config = session.config
-    rounds_done = min(node.expert.rounds_done for node in nodes)
-    pause = find_next_pause(config, max(rounds_done, session.rounds_done))  # A simulated hub may be ahead.
-    # The times of --compute are drawn for each round.
-    num_rounds = _ROUNDS_IN_A_ROW if len(nodes) > 1 and config.compute is None else 1
-    while rounds_done < pause:
-        post.network.exchange.round = rounds_done
-        rounds_done = min(rounds_done + num_rounds, pause)
-        for node in nodes:
-            node.train(rounds_done)
-        session.rounds_done = rounds_done
-        if session.output is not None:
-            session.output.advance(rounds_done)
-        if session.meeting is not None:
-            session.meeting.rounds_done = rounds_done
-        if session.stop.is_requested or is_spent(config, post.list_rows, post.network.virtual_s):
-            return True
-    session.rounds_done = rounds_done
-    return rounds_done >= config.rounds
-
-
-def _get_fixed_codec(config: RunConfig, kind: str) -> Codec | None:
-    text = config.codec_of("model" if kind == EXPERT else kind)
-    return None if text == "auto" else dance.codec(text)
-
-
 def _makes_plan(config: RunConfig) -> bool:
     return config.experts.plan != "none" and config.d_nodes > 1 and config.resume is None
 
 
-class _Node:
-    """An `Expert` with its checkpoints and its messages."""
+class _Node(Node):
+    """A node whose reports go to the hub."""
 
     def __init__(self, session: Session, post: Post, node: int) -> None:
+        super().__init__(session, Expert(session.config, session.data.parts[node - 1], node))
         self.node = node
-        self.expert = Expert(session.config, session.data.parts[node - 1], node)
-        self._session = session
         self._config = session.config
         self._post = post
-        self._saver = Saver(session.config)
         self._reported_round = 0
         self._sent_round = 0  # that of its generator at the hub
-        self._num_rollbacks = 0
-        self.saved_post = self.expert.load(session.checkpoints).get("post", {})
+        post.restore(node, self.expert.load(session.checkpoints).get("post", {}))
 
     def send_summary(self) -> None:
         if not _makes_plan(self._config):
             return
         with self._post.network.computing(self.node, 0.0):
             summary = self.expert.summary
-        codec = self._choose_codec(CENTRE, summary.centres.numel(), num_rounds=1)
-        self._post.send(self.node, HUB, "summary", summary.encode(codec))
+        self._post.send(self.node, HUB, "summary", summary.encode(get_codec(self._config, CENTRE)))
 
     def follow_plan(self) -> None:
         """A node that has trained with other weights starts again. They are zero if the plan lacks it."""
@@ -173,20 +122,18 @@ class _Node:
             return
         if self.expert.rounds_done:
             self.expert = Expert(self._config, self.expert.data, self.node)
-            CheckpointFiles(self._session.checkpoints, self.node).clear()
+            CheckpointFiles(self.session.checkpoints, self.node).clear()
         if weights.any():
             self.expert.follow_plan(weights)
 
-    def train(self, rounds: int) -> None:
-        while self.expert.rounds_done < rounds:
-            with self._post.network.computing(self.node, WHOLE):
-                self.expert.train_round()
+    def train_round(self) -> None:
+        self._post.network.exchange.round = self.expert.rounds_done
+        with self._post.network.computing(self.node, WHOLE):
+            super().train_round()
 
     def report(self, *, is_last: bool) -> None:
-        """Also saves, if that is due."""
         config = self._config
         rounds_done = self.expert.rounds_done
-        self._repair()
         self._post.losses[self.node] = self.expert.losses
         receipt = self._post.receive(
             self.node, "plan/receipt", lambda file: file.parse(_Progress).round >= self._reported_round
@@ -195,54 +142,22 @@ class _Node:
             packets: Packets = {}
             is_wanted = is_last or (config.experts.previews and is_evaluated(config, rounds_done))
             if is_wanted and rounds_done != self._sent_round:
-                codec = self._choose_codec(EXPERT, self.expert.numel, rounds_done - self._sent_round)
-                packets = self.expert.encode_generator(codec, rounds_done)
+                packets = self.expert.encode_generator()
                 self._sent_round = rounds_done
             self._post.send(self.node, HUB, "generator", packets, round=rounds_done, is_last=is_last)
             self._reported_round = rounds_done
-        is_due = is_last or rounds_done % (config.checkpoint_every or config.rounds) == 0
-        if is_due and self._session.output is None:
-            self.save()
 
-    def save(self) -> None:
-        write = partial(self.expert.save, self._session.checkpoints, post=self._post.describe(self.node))
-        with self._session.stop.saving():
-            self._saver.save(write, self.expert.rounds_done)
-
-    def _repair(self) -> None:
-        """Trains a state that is not finite again from its checkpoint, in case a machine has erred."""
-        rounds_done = self.expert.rounds_done
-        while not self.expert.is_finite():
-            self._num_rollbacks += 1
-            session = self._session
-            if session.meeting is None or session.stop.is_requested or self._num_rollbacks > _MAX_ROLLBACKS:
-                raise explain_divergence(self._config, f"the networks of node {self.node}", rounds_done)
-            say(f"node {self.node} goes back to its last checkpoint: its networks are no longer finite")
-            self.expert.restart()
-            self.expert.load(session.checkpoints)
-            self.train(rounds_done)
-
-    def _choose_codec(self, kind: str, numel: int, num_rounds: int) -> Codec:
-        """Returns the run's codec, or the best one that crosses the link in the time of `num_rounds`."""
-        if codec := _get_fixed_codec(self._config, kind):
-            return codec
-        # Only a simulation measures the link from the hub. Otherwise a node sends the smallest packet.
-        link = self._post.network.exchange.links.get((HUB, self.node), LinkMeter())
-        budget_s = (self._config.round_ms or ROUND_MS) / 1e3 * max(1, num_rounds)
-        send = Send(kind=kind, target=str(HUB), round=0, numel=numel, links=[link], budget_s=budget_s)
-        return ask(Auto(_CANDIDATES), send)
+    def save(self, **objects: object) -> None:
+        super().save(post=self._post.describe(self.node), **objects)
 
 
 class _Hub:
     """A `Hub` with its checkpoints and its messages. ``nodes`` are those of its own process."""
 
-    node = HUB
-
     def __init__(self, session: Session, post: Post, output: Output, nodes: list[_Node]) -> None:
         config = session.config
         parts = session.data.parts
         saved = output.saved
-        self.saved_post = {} if saved is None else saved.meta
         self._hub = Hub(config, tuple(parts[0].shape[1:]), [len(part) for part in parts])
         self._session = session
         self._config = config
@@ -256,6 +171,7 @@ class _Hub:
         if config.experts.distil:
             build_student(config, self._hub.shape, len(parts))  # A custom network may take no labels.
         if saved is not None:
+            post.restore(HUB, saved.meta)
             self._rounds_done = session.rounds_done = saved.round
             self._hub.load_state_dict(saved.tensors)
             self._plans = dict(saved.meta["algorithm"].get("plans", ()))
@@ -273,13 +189,7 @@ class _Hub:
         self._output.begin(self._rounds_done)
 
     def _make_plans(self) -> None:
-        codec = _get_fixed_codec(self._config, CENTRE)
-        by_features = self._config.experts.plan == "features"
-        summaries = {
-            node: read_summary(file, self._hub.shape, codec, by_features=by_features)
-            for node, file in self._post.collect("summary").items()
-        }
-        self._drop_outliers(summaries, CENTRE)
+        summaries = self._post.collect("summary")
         if len(summaries) > 1:
             with self._post.network.computing(HUB, 0.0):
                 self._plans = {node: row.tolist() for node, row in self._hub.plan(summaries).items()}
@@ -306,8 +216,7 @@ class _Hub:
         has_generators = self._receive(files)
         rows = self._post.list_rows()
         self._output.note_rows(rows)
-        interval = self._config.checkpoint_every or self._config.rounds
-        if self._rounds_done // interval > earlier_round // interval:
+        if is_saved(self._config, self._rounds_done, since=earlier_round):
             self._save()
         if not self._session.stop.is_requested:
             generator = self._hub.generator if has_generators else self._preview()
@@ -317,33 +226,16 @@ class _Hub:
 
     def _receive(self, files: Mapping[int, File]) -> bool:
         """Returns whether any report has a generator."""
-        codec = _get_fixed_codec(self._config, EXPERT)
-        generators = {
-            node: self._hub.read_generator(file, codec) for node, file in files.items() if file.packets
-        }
-        self._drop_outliers(generators, EXPERT)
-        if generators:
-            self._hub.receive(generators)
-        self._arrivals |= {node: files[node].parse(_Progress).round for node in generators}
-        return bool(generators)
-
-    def _drop_outliers(self, messages: dict[int, Packets], kind: str) -> None:
-        """Removes the messages whose values of this kind are much larger than those of the others."""
-        if self._config.outlier is not None and messages:
-            sizes = {node: size_of(message[kind]) for node, message in messages.items()}
-            for node, reason in outliers(sizes, self._config.outlier).items():
-                say(f"the message of node {node} is left out: {reason}")
-                del messages[node]
+        nodes = self._hub.receive({node: file for node, file in files.items() if file.packets})
+        self._arrivals |= {node: files[node].parse(_Progress).round for node in nodes}
+        return bool(nodes)
 
     def _preview(self) -> FinishedGenerator | None:
         """A simulation sees the generators, with the codec's error, without sending them."""
         if not self._nodes or not is_evaluated(self._config, self._rounds_done):
             return None
-        codec = _get_fixed_codec(self._config, EXPERT) or NONE
         hub = copy.copy(self._hub)
-        hub.receive(
-            {node.node: node.expert.encode_generator(codec, self._rounds_done) for node in self._nodes}
-        )
+        hub.add({node.node: node.expert.encode_generator() for node in self._nodes})
         return hub.generator
 
     def end(self) -> None:
@@ -382,8 +274,6 @@ class _Hub:
         return True
 
     def _save(self) -> None:
-        for node in self._nodes:  # Only now have their reports crossed the simulated links.
-            node.save()
         # As pairs, because JSON has no integer keys.
         state = {"plans": list(self._plans.items()), "rounds": list(self._arrivals.items())}
         meta = {"algorithm": state, **self._post.describe(HUB)}

@@ -29,12 +29,11 @@ from dance.gan.common.torch_defaults import seeded
 from dance.gan.common.trees import find_tensors
 from dance.gan.one_shot.experts.rounding import quantize_delta
 from dance.gan.one_shot.experts.summary import (
-    CLUSTERS,
     EXPERT,
-    SUMMARY_SEED,
     Summary,
     class_features,
     features,
+    get_codec,
     image_weights,
     summarise,
     thumbnails,
@@ -72,11 +71,6 @@ class Expert:
     @property
     def rounds_done(self) -> int:
         return self.g.average.rounds
-
-    @property
-    def numel(self) -> int:
-        """The number of the generator's trained weights."""
-        return sum(weight.numel() for weight in self.g.average.weights)
 
     @property
     def losses(self) -> tuple[float, float]:
@@ -122,7 +116,7 @@ class Expert:
 
     @cached_property
     def summary(self) -> Summary:
-        return summarise(self._embeddings, CLUSTERS, SUMMARY_SEED)
+        return summarise(self._embeddings)
 
     @property
     def fitted(self) -> Fit:
@@ -136,10 +130,11 @@ class Expert:
         self.d.batches = replace(self.d.batches, weights=sampling_weights)
         del self._embeddings  # frees the cached tensor
 
-    def encode_generator(self, codec: Codec, round_index: int) -> Packets:
-        """Returns the message with its generator, as it sends that after a round of the run."""
+    def encode_generator(self) -> Packets:
+        """Returns the message with its present generator."""
+        codec = get_codec(self.config, "model")
         delta = self._make_delta(codec)
-        packet = encode_packet(delta, codec, self.config.seed, round_index, self.node, f"{EXPERT}.{HUB}")
+        packet = encode_packet(delta, codec, self.config.seed, self.rounds_done, self.node, f"{EXPERT}.{HUB}")
         return {EXPERT: packet, **encode_fit(self.fitted)}
 
     def _make_delta(self, codec: Codec) -> Tensor:

@@ -19,6 +19,8 @@ from torch.nn.functional import adaptive_avg_pool2d
 
 import dance
 from dance.codecs import Codec
+from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.config.settings import CODECS
 from dance.gan.builtin.data.node_data import NodeData
 from dance.gan.builtin.models.gaussians import assign_clusters, k_means
 from dance.gan.one_shot.container import File
@@ -31,7 +33,6 @@ CENTRE = "centre"
 COUNT = "count"
 WEIGHT = "weight"
 EXPERT = "expert"
-SUMMARY_SEED = 0  # fixed for all runs and nodes: a summary may be made before its run
 # The minimum number of images per cluster: a mean of few images reveals those images.
 MIN_CLUSTER_SIZE = 100
 # The most images that k-means sees; all images are then assigned to its clusters.
@@ -63,8 +64,14 @@ class Summary(NamedTuple):
         return cls(decode_packet(message[CENTRE]), decode_packet(message[COUNT]))
 
 
+def get_codec(config: RunConfig, key: str) -> Codec:
+    """Returns the codec of "centre" or "model". Nothing is sent before them that "auto" could measure."""
+    text = config.codec_of(key)
+    return dance.codec(CODECS["experts"][key] if text == "auto" else text)
+
+
 def read_summary(
-    file: File, image_shape: Sequence[int], codec: Codec | None, *, by_features: bool = False
+    file: File, image_shape: Sequence[int], codec: Codec, *, by_features: bool = False
 ) -> Packets:
     """Returns the result of `Summary.encode` in a summary, or in a plan, where it follows the weights."""
     numel = SIZE + CLASS_SIZE if by_features else math.prod(thumbnail_shape(image_shape))
@@ -101,8 +108,11 @@ def thumbnails(images: Tensor) -> Tensor:
     return adaptive_avg_pool2d(images, (height, width)).flatten(1)
 
 
-def summarise(rows: Tensor, clusters: int, seed: int) -> Summary:
-    """Groups rows (n, d), one per image, into at most `clusters`; too few images give zeros."""
+def summarise(rows: Tensor, clusters: int = CLUSTERS, seed: int = 0) -> Summary:
+    """Groups rows (n, d), one per image, into at most `clusters`; too few images give zeros.
+
+    All runs and nodes take the same seed, since a summary may be made before its run.
+    """
     summary = Summary(torch.zeros(clusters, rows.shape[1]), torch.zeros(clusters))
     num_clusters = min(clusters, len(rows) // MIN_CLUSTER_SIZE)
     if not num_clusters:

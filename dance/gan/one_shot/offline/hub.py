@@ -7,8 +7,9 @@ differential privacy, and need no plan. The folder keeps copies of all files for
 
 from __future__ import annotations
 
+import math
 import secrets
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -93,76 +94,44 @@ def join(
     if not paths:
         raise DanceError("no generator to join; name the files that the nodes have sent")
     first_kind = read(paths[0]).kind
-    kind = first_kind if first_kind in (PRIVATE, GAUSSIANS) else "generator"
+    kind = first_kind if first_kind in _MERGERS else "generator"
     new_files = [read(path, kind) for path in paths]
     out = Path(out).expanduser()
     with lock_folder(out, secrets.token_hex(7), say), use_torch_threads(1):
-        inputs = _collect_inputs(new_files, out)
+        inputs = _Inputs(new_files, out)
         real_data = None if data is None else _load_real_data(data, inputs.reference, inputs.shape)
-        mixture = _merge(inputs)
-        evaluation = _write_run_folder(inputs, mixture, real_data, out)
+        generator, classes = _MERGERS[kind](list(inputs.files.values()))
+        evaluation = _write_run_folder(inputs, generator, classes, real_data, out)
         export_run(out)
-    names = tuple(name for name in inputs.node_names if name in inputs.files)
     return Joined(
         folder=out,
-        names=names,
-        missing=inputs.missing_names,
-        share=mixture.missing_share,
+        names=tuple(name for name in inputs.numbers if name in inputs.files),
+        missing=inputs.missing,
+        share=math.fsum(generator.tensors["shares"][inputs.numbers[name] - 1] for name in inputs.missing),
         evaluation=evaluation,
     )
 
 
-@dataclass(frozen=True, kw_only=True)
 class _Inputs:
-    """The files of a join, which are known to fit together."""
+    """The new files, and those of the same run that were joined into ``out`` before. It checks that all fit.
 
-    kind: str
-    files: Mapping[str, File]  # by node name, with those of earlier joins
-    reference: File  # the first new file, which determines the plan and the conversion of images
-    node_names: tuple[str, ...]  # of all nodes in order, also of missing ones
-    shape: tuple[int, int, int]
-    value_range: tuple[float, float] | None
-    has_earlier_files: bool
+    Attributes:
+        reference: The first new file, which determines the plan and the conversion of images.
+        files: All files, by the names of their nodes.
+        numbers: Those of all nodes by name, from 1, also of the `missing` ones.
+    """
 
-    @property
-    def missing_names(self) -> tuple[str, ...]:
-        return tuple(name for name in self.node_names if name not in self.files)
-
-    def get_node_number(self, name: str) -> int:
-        """Returns the number of a node, from 1. The hub has 0."""
-        return self.node_names.index(name) + 1
-
-
-@dataclass(frozen=True)
-class _Mixture:
-    """The merged generator, its class names, and the share of all images that missing nodes hold."""
-
-    generator: FinishedGenerator
-    classes: tuple[str, ...]
-    missing_share: float = 0.0
-
-
-def _collect_inputs(new_files: Sequence[File], out: Path) -> _Inputs:
-    """Adds the files of the same run that were joined into `out` before, and checks that all fit."""
-    reference = new_files[0]
-    kind = reference.kind
-    earlier_files = []
-    for path in sorted((out / "checkpoints").glob(f"node-*.{kind}")):
-        file = read(path, kind)
-        if file.metadata.get("run") == reference.metadata.get("run"):
-            earlier_files.append(file)
-    files = index_by_name([*earlier_files, *new_files])
-    node_names = _read_planned_names(files, reference) if kind == "generator" else tuple(files)
-    shape, value_range = read_common_format(list(files.values()))
-    return _Inputs(
-        kind=kind,
-        files=files,
-        reference=reference,
-        node_names=node_names,
-        shape=shape,
-        value_range=value_range,
-        has_earlier_files=bool(earlier_files),
-    )
+    def __init__(self, new_files: Sequence[File], out: Path) -> None:
+        self.reference = reference = new_files[0]
+        kind = reference.kind
+        kept_files = [read(path, kind) for path in sorted((out / "checkpoints").glob(f"node-*.{kind}"))]
+        run = reference.metadata.get("run")
+        self.earlier_files = [file for file in kept_files if file.metadata.get("run") == run]
+        self.files = index_by_name([*self.earlier_files, *new_files])
+        names = _read_planned_names(self.files, reference) if kind == "generator" else tuple(self.files)
+        self.numbers = {name: number for number, name in enumerate(names, start=1)}
+        self.missing = tuple(name for name in names if name not in self.files)
+        self.shape, self.value_range = read_common_format(list(self.files.values()))
 
 
 def _read_planned_names(files: Mapping[str, File], reference: File) -> tuple[str, ...]:
@@ -178,94 +147,76 @@ def _read_planned_names(files: Mapping[str, File], reference: File) -> tuple[str
     return plan.names
 
 
-def _merge(inputs: _Inputs) -> _Mixture:
-    files = list(inputs.files.values())
-    if inputs.kind == PRIVATE:
-        return _Mixture(*merge_private(files))
-    if inputs.kind == GAUSSIANS:
-        return _Mixture(*merge_gaussians(files))
-    return _merge_experts(files, inputs.reference)
-
-
-def _merge_experts(files: Sequence[File], reference: File) -> _Mixture:
-    """Merges the generators of one plan. Each file holds the change from the common initial weights."""
-    plan = read_plan(reference)
+def _merge_experts(files: Sequence[File]) -> tuple[FinishedGenerator, tuple[str, ...]]:
+    """Merges the generators of one plan. Returns the result, and the names of its classes."""
+    plan = read_plan(files[0])
     # The model's defaults must not replace the settings that the plan holds.
     config = with_model_defaults(plan.config, (*OFFLINE_PLAN_FIELDS, "experts.batches"))
     hub = Hub(config, plan.shape)
-    shares = {}
-    for file in files:
-        node_plan = file.parse(NodePlan)
-        shares[node_plan.number] = node_plan.share
-        hub.receive({node_plan.number: hub.read_generator(file, plan.codec)})
+    node_plans = [file.parse(NodePlan) for file in files]
+    hub.receive({node_plan.number: file for node_plan, file in zip(node_plans, files, strict=True)})
 
     # Only the sum of the missing nodes' shares is known, so they get equal parts of it.
+    shares = {node_plan.number: node_plan.share for node_plan in node_plans}
     num_missing = len(plan.names) - len(files)
-    missing_share = max(0.0, 1.0 - sum(shares.values())) if num_missing else 0.0
-    numbers = range(1, len(plan.names) + 1)
-    hub.shares = [shares[number] if number in shares else missing_share / num_missing for number in numbers]
+    missing_share = max(0.0, 1.0 - sum(shares.values())) / max(1, num_missing)
+    hub.shares = [shares.get(number, missing_share) for number in range(1, len(plan.names) + 1)]
     hub.finish()
-    return _Mixture(hub.generator, plan.classes, missing_share)
+    return hub.generator, plan.classes
+
+
+_MERGERS: Mapping[str, Callable[[Sequence[File]], tuple[FinishedGenerator, tuple[str, ...]]]] = {
+    "generator": _merge_experts,
+    GAUSSIANS: merge_gaussians,
+    PRIVATE: merge_private,
+}
 
 
 def _write_run_folder(
-    inputs: _Inputs, mixture: _Mixture, real_data: ImageData | None, out: Path
+    inputs: _Inputs,
+    generator: FinishedGenerator,
+    classes: Sequence[str],
+    real_data: ImageData | None,
+    out: Path,
 ) -> Evaluation | None:
     """Writes checkpoint, pictures and summary as a connected run would. Returns the evaluation, if any."""
-    is_private = inputs.kind == PRIVATE
-    config = replace(
-        mixture.generator.config,
-        out=str(out),
-        data=", ".join(inputs.node_names),
-        simulate=True,
-        evaluate_accuracy="off",
-    )
+    names = ", ".join(inputs.numbers)
+    config = replace(generator.config, out=str(out), data=names, simulate=True, evaluate_accuracy="off")
     if inputs.reference.metadata.get("image_fit") == "pad":
         # Thus `dance evaluate` converts real images as the nodes did.
         _, height, _ = inputs.shape
         config = replace(config, image_fit="pad", image_size=height)
     image_info: dict[str, Any] = {
         "shape": list(inputs.shape),
-        "class_names": list(mixture.classes),
+        "class_names": list(classes),
         "range": None if inputs.value_range is None else list(inputs.value_range),
         # If any file lacks this mark, the generator is sampled as earlier versions did.
         RELATIVE: all(file.metadata.get(RELATIVE) is True for file in inputs.files.values()),
     }
-    outcome: dict[str, object] = {"interrupted": False, "missing": inputs.missing_names}
-    if is_private:  # The summary states the privacy guarantee.
+    outcome: dict[str, object] = {"interrupted": False, "missing": inputs.missing}
+    if config.is_private:  # The summary states the privacy guarantee.
         outcome.update(describe_guarantee(replace(config, public_test=real_data is not None)))
     traffic_rows = []
     for name, file in inputs.files.items():
         count = Count(sent_messages=1, sent_bytes=len(file.raw), raw_sent_bytes=len(file.raw))
-        traffic_rows.append(build_row(inputs.get_node_number(name), {inputs.kind: count}, {}, None, {}))
+        traffic_rows.append(build_row(inputs.numbers[name], {file.kind: count}, {}, None, {}))
+    shown = None if config.is_private else real_data
+    resumes = bool(inputs.earlier_files)
     with Stop() as stop:
-        folder = RunFolder(
-            config,
-            image_info,
-            stop,
-            scored=real_data,
-            shown=None if is_private else real_data,
-            resumes=inputs.has_earlier_files,
-        )
+        folder = RunFolder(config, image_info, stop, scored=real_data, shown=shown, resumes=resumes)
         with stop.saving():
             folder.continue_after(config.rounds)
-            folder.store(
-                "checkpoints", mixture.generator.tensors, config.rounds, {"algorithm": {}, "seconds": 0.0}
-            )
+            folder.store("checkpoints", generator.tensors, config.rounds, {"algorithm": {}, "seconds": 0.0})
             _copy_inputs(inputs, out / "checkpoints")
-        metrics = make_line(traffic_rows, config, config.rounds, 0.0)
-        folder.end(mixture.generator, metrics, outcome)
+        folder.end(generator, make_line(traffic_rows, config, config.rounds, 0.0), outcome)
     return folder.evaluation
 
 
 def _copy_inputs(inputs: _Inputs, folder: Path) -> None:
     """Keeps the files for later joins. Only a plan gives nodes numbers that stay when others are added."""
     for name, file in inputs.files.items():
-        if inputs.kind == "generator":
-            node_id = f"{inputs.get_node_number(name):03d}"
-        else:
-            node_id = file.digest[:_DIGEST_LENGTH]
-        write_atomic(folder / f"node-{node_id}.{inputs.kind}", file.raw)
+        node_id = f"{inputs.numbers[name]:03d}" if file.kind == "generator" else file.digest[:_DIGEST_LENGTH]
+        write_atomic(folder / f"node-{node_id}.{file.kind}", file.raw)
 
 
 def _load_real_data(data: str | Path | ImageData, file: File, shape: tuple[int, int, int]) -> ImageData:

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import secrets
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 
 from dance.base.files import lock_folder
@@ -27,24 +26,18 @@ from dance.gan.builtin.migration import migrate_expert
 from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.builtin.output.migration import RELATIVE
-from dance.gan.builtin.output.reports import Output, Result, Saver, find_next_pause
+from dance.gan.builtin.output.reports import Output, Result
 from dance.gan.builtin.output.rows import build_row
 from dance.gan.builtin.output.usage import Usage
 from dance.gan.builtin.process import say
+from dance.gan.builtin.session import Session
 from dance.gan.builtin.stopping import Stop
 from dance.gan.common.devices import check_device
 from dance.gan.common.torch_defaults import plain_torch
 from dance.gan.one_shot.container import File, prepare_output, read, write
 from dance.gan.one_shot.experts.node import Expert
-from dance.gan.one_shot.experts.summary import (
-    CLUSTERS,
-    SUMMARY_SEED,
-    Summary,
-    read_summary,
-    read_weights,
-    summarise,
-    thumbnails,
-)
+from dance.gan.one_shot.experts.summary import Summary, read_summary, read_weights, summarise, thumbnails
+from dance.gan.one_shot.experts.training import Node, train_to_pause
 from dance.gan.one_shot.offline.fields import (
     SummaryFields,
     begin_file,
@@ -88,7 +81,7 @@ def summary(
     out = begin_file(name, out, replace(config, conditional=False))
     images = load_unprotected_images(data, name, config)
     with use_torch_threads(1):
-        image_summary = summarise(thumbnails(images.images), CLUSTERS, SUMMARY_SEED)
+        image_summary = summarise(thumbnails(images.images))
     metadata = {"name": name, "images": len(images.images), **describe_images(images, config)}
     if config.conditional:
         metadata["classes"] = list_nonempty_classes(images)
@@ -158,12 +151,7 @@ def train(
             if not result.interrupted:
                 metadata = {key: value for key, value in plan_file.metadata.items() if key != "images"}
                 metadata[RELATIVE] = True  # Files without this mark are sampled as earlier versions did.
-                write(
-                    out,
-                    "generator",
-                    metadata,
-                    expert.encode_generator(node_plan.codec, result.rounds).values(),
-                )
+                write(out, "generator", metadata, expert.encode_generator().values())
     return result
 
 
@@ -180,26 +168,26 @@ def _train_expert(expert: Expert, images: ImageData, name: str, plan_digest: str
             migrate_expert(newest, saved, expert.config, expert.node, checkpoints, images.shape)
     resumes = checkpoints.exists()
     data = RunData(parts=[expert.data], real=images, num_classes=config.num_classes)
-    saver = Saver(config)
     with Stop() as stop, Output(config, data, run_id, stop, Usage(), resumes=resumes, title=name) as output:
+        session = Session(config=config, data=data, run_id=run_id, stop=stop, usage=Usage(), output=output)
+        node = _OfflineNode(session, expert)
         expert.load(checkpoints)
         output.begin(expert.rounds_done)
         while not output.summary:
-            pause = find_next_pause(config, expert.rounds_done)
-            while expert.rounds_done < pause:
-                expert.train_round()
-                output.advance(expert.rounds_done)
-                if stop.is_requested:
-                    break
-            if not expert.is_finite():
-                raise output.explain_divergence("the networks", expert.rounds_done)
-            with stop.saving():
-                saver.save(partial(expert.save, checkpoints), expert.rounds_done)
-            generator = FinishedGenerator(config, images.shape, expert.g.pack())
-            is_over = stop.is_requested or expert.rounds_done >= config.rounds
-            write_line = output.end if is_over else output.record
-            write_line(expert.rounds_done, [build_row(HUB, {}, {}, expert.losses, {})], generator)
+            train_to_pause(session, [node])
     return output.make_result()
+
+
+class _OfflineNode(Node):
+    """A node whose reports go to its own folder."""
+
+    def report(self, *, is_last: bool) -> None:
+        expert = self.expert
+        output = self.session.output
+        assert output is not None
+        generator = FinishedGenerator(self.session.config, expert.data.shape[1:], expert.g.pack())
+        write_line = output.end if is_last else output.record
+        write_line(expert.rounds_done, [build_row(HUB, {}, {}, expert.losses, {})], generator)
 
 
 def _relabel(images: ImageData, classes: tuple[str, ...]) -> ImageData:

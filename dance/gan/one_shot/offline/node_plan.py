@@ -16,7 +16,6 @@ from msgspec import Meta
 
 import dance
 from dance.base.records import PositiveInt
-from dance.codecs import Codec
 from dance.data.common.images import format_shape
 from dance.gan.builtin.config import MODELS, RunConfig
 from dance.gan.builtin.config.settings import OFFLINE_PLAN_FIELDS
@@ -62,11 +61,6 @@ class NodePlan(ExpertFields):
         """The settings of the run."""
         config = RunConfig.from_json({**self.settings, "algorithm": "experts", "d_nodes": len(self.names)})
         return replace(config, conditional=bool(self.classes), num_classes=len(self.classes))
-
-    @property
-    def codec(self) -> Codec:
-        """The codec of generators."""
-        return dance.codec(self.config.codec_of("model"))
 
 
 def read_plan(file: File) -> NodePlan:

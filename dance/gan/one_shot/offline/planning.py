@@ -90,7 +90,7 @@ def plan(
     weights = dict.fromkeys(messages, torch.ones(CLUSTERS))
     if config.experts.plan != "none":
         with use_torch_threads(1):
-            weights = hub.plan(messages)
+            weights = hub.plan(dict(enumerate(files, start=1)))
 
     # The run's id is the hash of its summaries and of this template, so that equal inputs give equal plans.
     template = {"run": "", "name": names[0], "number": 1, "names": names, "share": 0.0, "shape": shape}

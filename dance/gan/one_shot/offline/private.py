@@ -29,15 +29,14 @@ from dance.data import ImageData
 from dance.data.common.images import format_shape
 from dance.errors import DanceError
 from dance.gan.builtin.config import RunConfig
-from dance.gan.builtin.data.node_data import (
-    FOLDERS,
-    NodeData,
-    hide_private_metadata,
-)
+from dance.gan.builtin.data.node_data import FOLDERS, NodeData, RunData, hide_private_metadata
 from dance.gan.builtin.models.normals import Fitted
 from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.builtin.output.migration import RELATIVE
+from dance.gan.builtin.output.usage import Usage
 from dance.gan.builtin.process import say
+from dance.gan.builtin.session import Session
+from dance.gan.builtin.stopping import Stop
 from dance.gan.common.torch_defaults import plain_torch
 from dance.gan.one_shot.container import File, write
 from dance.gan.one_shot.messages import FP16, NONE
@@ -48,20 +47,12 @@ from dance.gan.one_shot.offline.fields import (
     describe_images,
     load_images,
 )
-from dance.gan.one_shot.private import account
 from dance.gan.one_shot.private.budget import LEAST_EPSILON
 from dance.gan.one_shot.private.fit import covariance_root
-from dance.gan.one_shot.private.hub import Hub
-from dance.gan.one_shot.private.node import Node
-from dance.gan.one_shot.private.noise import Draw, from_system
-from dance.gan.one_shot.private.stages import MOST_FREQUENCIES, MOST_PARTS, PrivacyParams
+from dance.gan.one_shot.private.method import Moments
+from dance.gan.one_shot.private.stages import MOST_FREQUENCIES, MOST_PARTS
 from dance.gan.one_shot.private.sums import dct_basis
-from dance.gan.one_shot.private.terms import (
-    MOST_DELTA,
-    apply_implied_settings,
-    describe_unprotected,
-    params_of,
-)
+from dance.gan.one_shot.private.terms import MOST_DELTA, apply_implied_settings, describe_unprotected
 
 KIND = "private"
 _MAX_CLASSES = 10_000
@@ -110,10 +101,8 @@ def private(data: str | Path | ImageData, name: str, out: str | Path, config: Ru
     config = apply_implied_settings(replace(config, algorithm="moments", partition=FOLDERS, d_nodes=1))
     out = begin_file(name, out, config)
     images = _load_labelled_images(data, config)
-    params = params_of(replace(config, num_classes=images.num_classes), images.shape)
     say(describe_unprotected(images.shape, images.num_classes))
-    account.spend([images.source], params)
-    mixture, counts = fit_locally(NodeData(images=images.images, labels=images.labels), params, seed=0)
+    mixture, counts = _fit_alone(replace(config, num_classes=images.num_classes), images)
 
     class_indices = counts.nonzero().flatten()
     _, num_parts, num_directions = mixture.centres.shape
@@ -151,21 +140,19 @@ def _load_labelled_images(data: str | Path | ImageData, config: RunConfig) -> Im
     return images
 
 
-def fit_locally(
-    data: NodeData, params: PrivacyParams, seed: int, draw: Draw = from_system
-) -> tuple[Fitted, Tensor]:
+def _fit_alone(config: RunConfig, images: ImageData) -> tuple[Fitted, Tensor]:
     """Returns a node's own mixture, and its noisy number of images per class, which is 0 if it lacks one.
 
-    The protocol of a connected run is played with a local hub, which receives only this node's noisy sums.
-    Both results are (epsilon, delta)-private. `draw` is the source of randomness for the noise.
+    This is a private run of one node, whose hub receives only noisy sums. So both results are private.
     """
-    node = Node(data, params, draw)
-    hub = Hub(params, None, seed)
-    while True:
-        hub.hear([node.next_sum()])
-        if hub.fitted is not None:
-            return hub.fitted, hub.counts
-        node.hear(hub.answer())
+    part = NodeData(images=images.images, labels=images.labels, source=images.source)
+    data = RunData(parts=[part], real=None, num_classes=config.num_classes)
+    with Stop() as stop:
+        session = Session(config=config, data=data, run_id="", stop=stop, usage=Usage())
+        moments = Moments(session, is_offline=True)
+        moments.run()
+    assert moments.hub.fitted is not None
+    return moments.hub.fitted, moments.hub.counts
 
 
 def _select_classes(mixture: Fitted, class_indices: Tensor) -> Fitted:

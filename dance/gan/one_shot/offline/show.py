@@ -22,6 +22,7 @@ from dance.gan.one_shot.experts.hub import Hub
 from dance.gan.one_shot.experts.summary import (
     MIN_CLUSTER_SIZE,
     Summary,
+    get_codec,
     read_summary,
     read_weights,
     thumbnail_shape,
@@ -140,11 +141,11 @@ def _describe_generator(file: File) -> _Description:
     """Rebuilds the node's network, and draws samples of the classes that the node has."""
     plan = read_plan(file)
     hub = Hub(plan.config, plan.shape)
-    hub.receive({plan.number: hub.read_generator(file, plan.codec)})
+    hub.receive({plan.number: file})
     generator = TrainedGenerator(hub.generator.module(), plan.shape, class_names=plan.classes)
     images = generator.sample(_NUM_NETWORK_SAMPLES)
     lines = _format_plan(file.kind, plan)
-    lines.append(f"  weights   {len(hub.initial_theta):,} in {plan.codec}")
+    lines.append(f"  weights   {len(hub.initial_theta):,} in {get_codec(plan.config, 'model')}")
     return _Description(lines, images)
 
 

@@ -1,4 +1,4 @@
-"""A private run over a network: nodes and hub take turns, and nothing is trained.
+"""A private run: nodes and hub take turns, and nothing is trained. Offline, a node is its own hub.
 
 In each stage every node sends a noisy sum over its images, and the hub answers with what the next sum needs.
 The first answer has the sizes of the mixture, which decide how many stages follow.
@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from importlib import import_module
 from itertools import count
 from typing import Any
@@ -52,10 +51,9 @@ def train(session: Session) -> None:
     if config.resume is None:
         moments.run()
     if output is not None:
-        generator = moments.generator
-        output.begin(0 if output.saved is None else 1)
-        if output.saved is not None:
-            generator = replace(generator, tensors=output.saved.tensors)
+        saved = output.saved
+        generator = FinishedGenerator(config, moments.shape, saved.tensors) if saved else moments.generator
+        output.begin(0 if saved is None else 1)
         rows = [] if config.resume else moments.post.list_rows()
         output.end(1, rows, generator, **describe_guarantee(config), **moments.metrics())
     if config.resume is None:
@@ -64,16 +62,22 @@ def train(session: Session) -> None:
 
 
 class Moments:
-    """Carries the messages of the `Hub` and the `Node`s of this process. The hub has no images."""
+    """Spends the budget of this process's `Node`s, and carries their messages and those of the `Hub`.
 
-    def __init__(self, session: Session) -> None:
+    If it ``is_offline``, the hub leaves out the classes that its only node lacks, and answers exactly.
+    """
+
+    def __init__(self, session: Session, *, is_offline: bool = False) -> None:
         self.config = session.config
         self.post = open_post(session)
         self.parts = dict(enumerate(session.data.parts, start=1))
         self.shape = tuple(self.parts[1].shape[1:])
         self.params = params_of(self.config, self.shape)
+        names = self.parts[1].class_names or [str(label) for label in range(self.params.classes)]
+        seed = derive_seed(self.config.seed, 0, HUB, SUM, "fit")
+        self.hub = Hub(self.params, None, 0) if is_offline else Hub(self.params, names, seed)
+        self._answer_codec = NONE if is_offline else FP16
         self._session = session
-        self._fitted: Mapping[str, Tensor] = {}  # at the hub
         self._masks: dict[int, Masks] = {}
         self._key_metrics: dict[str, str] = {}
 
@@ -95,16 +99,11 @@ class Moments:
                 nodes[node] = Node(self.parts[node], params, from_system)
         if params.secure:
             self._agree_on_masks()
-        names = self.parts[1].class_names or [str(label) for label in range(params.classes)]
-        seed = derive_seed(self.config.seed, 0, HUB, SUM, "fit")
-        hub = Hub(params, names, seed) if self._session.node == HUB else None
         self._spend([self.parts[node] for node in nodes])
         try:
-            self._run_stages(hub, nodes)
+            self._run_stages(self.hub if self._session.node == HUB else None, nodes)
         except PeerError as error:
             raise PeerError(f"{error}; {_NEEDS_ALL}") from error.__cause__
-        if hub is not None and hub.fitted is not None:
-            self._fitted = hub.fitted._asdict()
 
     def _spend(self, parts: Sequence[NodeData]) -> None:
         """Records the run in the ledgers of this process's nodes, once all nodes are ready and allowed."""
@@ -134,10 +133,10 @@ class Moments:
             if stage == "last":
                 return
             if hub is not None:
-                self._send_to_all(topic, {ANSWER: dance.encode(hub.answer(), FP16)})
+                self._send_to_all(topic, {ANSWER: dance.encode(hub.answer(), self._answer_codec)})
             answer_shape = (self.params.answer_numel(stage, sizes),)
             for number, node in nodes.items():
-                answer = self.post.receive(number, topic).read_tensor(0, FP16, answer_shape)
+                answer = self.post.receive(number, topic).read_tensor(0, self._answer_codec, answer_shape)
                 with computing(number, 0.0):
                     node.hear(answer)
 
@@ -199,7 +198,8 @@ class Moments:
 
     @property
     def generator(self) -> FinishedGenerator:
-        return FinishedGenerator(self.config, self.shape, self._fitted)
+        assert self.hub.fitted is not None
+        return FinishedGenerator(self.config, self.shape, self.hub.fitted._asdict())
 
     def metrics(self) -> dict[str, Any]:
         return {**self._key_metrics, **self.post.metrics()}
