@@ -1,6 +1,7 @@
 """Training steps that users have reported as failing under DDP, and the remedies of "synchronous"."""
 
 import itertools
+import os
 import warnings
 from functools import partial
 
@@ -245,7 +246,8 @@ MESSAGES = {
 }
 
 
-def follow_remedies(rank, _world):
+def follow_remedies(rank, folder):
+    os.chdir(folder)  # the refusal of a step outside of the loop saves the generator there
     results = {}
     for mistake, is_fixed in itertools.product(MESSAGES, (False, True)):
         script = Remedies(rank, is_fixed)
@@ -264,9 +266,13 @@ def follow_remedies(rank, _world):
     return results
 
 
+@pytest.fixture(scope="module")
+def results(tmp_path_factory):
+    return run_ranks(follow_remedies, SITES, tmp_path_factory.mktemp("remedies"))
+
+
 @pytest.mark.parametrize("mistake", MESSAGES)
-def test_the_remedy_of_a_message_helps(mistake):
-    results = run_once(follow_remedies, SITES)
+def test_the_remedy_of_a_message_helps(mistake, results):
     messages, _ = results[0][mistake.__name__, False]
     assert sum(MESSAGES[mistake] in message for message in messages) == 1, messages
     (first_messages, first), (second_messages, second) = (each[mistake.__name__, True] for each in results)
