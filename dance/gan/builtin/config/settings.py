@@ -58,6 +58,7 @@ OWN_SETTINGS: Mapping[Algorithm, tuple[str, ...]] = {
 }
 # The common settings that have no effect in an algorithm.
 IGNORED: Mapping[Algorithm, tuple[str, ...]] = {
+    "experts": ("round_ms",),
     "moments": NETWORK_FIELDS,
     "standalone": ("codec", "round_ms", "outlier"),
     "gaussians": (*NETWORK_FIELDS, "batch_size", "label_shares", "codec", "round_ms", "outlier"),
