@@ -185,10 +185,10 @@ class PatchSet:
         getattr(owner, name).insert(index, entry)
         self.on_undo(partial(_remove_entry, _refer_to(owner), name, _refer_to(entry)))
 
-    def ignore_warnings(self, message: str, *, module: str = "") -> None:
+    def ignore_warnings(self, message: str) -> None:
         """Ignores matching warnings in all threads, unlike `warnings.catch_warnings`."""
         earlier_filters = list(warnings.filters)
-        warnings.filterwarnings("ignore", message, module=module)
+        warnings.filterwarnings("ignore", message)
         new_filter = warnings.filters[0]
         if new_filter not in earlier_filters:
             self.on_undo(partial(_remove_entry, lambda: warnings, "filters", lambda: new_filter))

@@ -75,21 +75,19 @@ class CheckpointStore:
                     raise
         _write_files(folder, contents)
 
-    def remove(self, folder: Path, rank: int | None = None, *, only_temporary: bool = False) -> None:
+    def remove(self, folder: Path, rank: int | None = None) -> None:
         """Removes the files of one rank, or of all; never other files. Several ranks may call it at once."""
         stem = rf"{self.manifest_prefix}-\d+|.+-[0-9a-f]{{16}}"  # named after a rank, or after a digest
         if rank is not None:
             stem = self.manifest_path(folder, rank).stem
         # While it is written, a file has the name .NAME.PID.tmp.
-        pattern = rf"\.?({stem})\.(json|safetensors)(?P<temporary>\.\d+\.tmp)?"
+        pattern = rf"\.?({stem})\.(json|safetensors)(\.\d+\.tmp)?"
         with suppress(OSError):
             # Manifests first, so that a half-removed part does not count.
             for name in sorted(_list_names(folder), key=lambda name: not name.endswith(".json")):
-                match = re.fullmatch(pattern, name)
-                if match and (match["temporary"] or not only_temporary):
+                if re.fullmatch(pattern, name):
                     (folder / name).unlink(missing_ok=True)
-            if not only_temporary:
-                folder.rmdir()  # fails while other files are left
+            folder.rmdir()  # fails while other files are left
 
 
 def hash_bytes(data: bytes | bytearray | memoryview) -> str:

@@ -55,11 +55,11 @@ def escape_invisible(text: object, *, lines: bool = False) -> str:
     return _INVISIBLE_CHARACTER.sub(escape, str(text))
 
 
-def to_rich_text(text: object, style: str = "") -> Text:
+def to_rich_text(text: object) -> Text:
     """Returns the text for rich's tables and progress bars, without markup, emoji codes and highlighting."""
     from rich.text import Text
 
-    return Text(escape_invisible(text), style=style)
+    return Text(escape_invisible(text))
 
 
 def print_full_width(table: Table) -> None:

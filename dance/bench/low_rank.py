@@ -10,6 +10,7 @@ from dance.errors import needed_by
 with needed_by(__name__):
     import torch
 
+from dance.base.threads import use_torch_threads
 from dance.codecs import coding
 from dance.lowrank.algorithm import expand, project
 from dance.lowrank.budget import Budget
@@ -60,12 +61,8 @@ class LowRankStep:
         return packet.nbytes
 
     def run_with_threads(self, num_threads: int) -> None:
-        former_threads = torch.get_num_threads()
-        torch.set_num_threads(num_threads)
-        try:
+        with use_torch_threads(num_threads):
             self.run()
-        finally:
-            torch.set_num_threads(former_threads)
 
 
 def _fill_square(numel: int) -> list[torch.Size]:

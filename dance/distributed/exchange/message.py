@@ -84,10 +84,6 @@ class Exchange(Protocol):
         """The number of nodes in all processes."""
 
     @property
-    def lost(self) -> frozenset[int]:
-        """The nodes that are currently excluded; no messages are exchanged with them."""
-
-    @property
     def counts(self) -> Traffic: ...
 
     @property

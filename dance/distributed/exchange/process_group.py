@@ -120,16 +120,22 @@ class ProcessGroupExchange:
         self._members = members
         self._deadline_s = math.inf  # of this phase
         self.counts = Traffic()
-        self._links = Meters()
+        self.links = Meters()
         self.payload_s = 0.0
         """The longest time that a payload of the last phase took to arrive, after its header."""
-        self.meanwhile: Callable[[], None] | None = None
-        """Called once, in the next phase, while its messages are in flight."""
         self._start_s = time.monotonic()
-        world_size = dist.get_world_size(group)
-        if not has_gloo(group):
-            group = _gloo_twin(group)
-        self._use_group(group, range(world_size), world_size)
+        self.num_nodes = dist.get_world_size(group)
+        self.nodes = (dist.get_rank(group),)
+        self._group = group if has_gloo(group) else _gloo_twin(group)
+        watch_connections(self._group)
+        self._watchdog = get_watchdog(self.group)
+        self._spreader = get_spreader(self.group)  # None unless a peer is distant
+        self._abandoned_parts: list[_EarlyPart] = []  # gloo may still write to them
+        self._sequence = _SEQUENCES.setdefault(self.group, {})
+        self._buffers: dict[tuple[int, str, int], tuple[torch.Tensor, torch.Tensor]] = {}
+        self._broken: str | None = None
+        self._waiters = Waiters(self.group)
+        finalize(self, self._waiters.close).atexit = False
         self._timeout_s = get_timeout(self.group).total_seconds() if timeout_s is None else timeout_s
 
     def __reduce__(self) -> tuple[Callable[[], ProcessGroupExchange], tuple[()]]:
@@ -139,38 +145,10 @@ class ProcessGroupExchange:
         check_default_group(None if self._group is default_twin else self._group, "exchange")
         return partial(ProcessGroupExchange, timeout_s=self._requested_timeout_s), ()
 
-    def continue_in(self, group: dist.ProcessGroup, nodes: Sequence[int], num_nodes: int) -> None:
-        """Continues over a group whose ranks are ``nodes`` of ``num_nodes``; counts and meters stay."""
-        old_waiters = self._waiters
-        self._use_group(group, nodes, num_nodes)
-        old_waiters.close()
-
-    def _use_group(self, group: dist.ProcessGroup | None, nodes: Sequence[int], num_nodes: int) -> None:
-        watch_connections(group)
-        self._group = group
-        self.num_nodes = num_nodes
-        self.nodes = (nodes[dist.get_rank(group)],)
-        self.lost = frozenset(range(num_nodes)) - {*nodes}
-        self._ranks = {node: dist.get_global_rank(self.group, rank) for rank, node in enumerate(nodes)}
-        self._group_nodes = list(nodes)  # by group rank
-        self._watchdog = get_watchdog(self.group)
-        self._spreader = get_spreader(self.group)  # None unless a peer is distant
-        self._abandoned_parts: list[_EarlyPart] = []  # gloo may still write to them
-        self._sequence = _SEQUENCES.setdefault(self.group, {})
-        # New buffers, because a thread may still wait for the rest of a message in the old ones.
-        self._buffers: dict[tuple[int, str, int], tuple[torch.Tensor, torch.Tensor]] = {}
-        self._broken: str | None = None
-        self._waiters: Waiters = Waiters(self.group)
-        finalize(self, self._waiters.close).atexit = False
-
     @property
     def group(self) -> dist.ProcessGroup:
-        """The process group in use; its ranks are the nodes that are not lost, in their order."""
+        """The process group in use; its ranks are the nodes."""
         return self._group or default_group()
-
-    @property
-    def links(self) -> Meters:
-        return self._links
 
     def deliver(self, outbox: Sequence[Message], expected: Sequence[Expected]) -> list[Message]:
         """Sends ``outbox``, and returns the ``expected`` messages in their order; see `Exchange.deliver`."""
@@ -180,10 +158,6 @@ class ProcessGroupExchange:
         receives = self._post_receives(expected)
         for send in sends:
             self._post_send(send)
-        meanwhile = self.meanwhile
-        self.meanwhile = None
-        if meanwhile is not None:
-            meanwhile()
         self._wait_for_all(receives, sends)
         self._abandon_early_parts(receives)
         self._count_receives(receives)
@@ -202,7 +176,7 @@ class ProcessGroupExchange:
         if node != 0:
             self._send_flag(node, 0, flag)
             return self._receive_flags([0], node)
-        peers = [peer for peer in range(1, self.num_nodes) if peer not in self.lost]
+        peers = range(1, self.num_nodes)
         is_raised = self._receive_flags(peers, node) or flag
         for peer in peers:
             self._send_flag(node, peer, is_raised)
@@ -257,8 +231,7 @@ class ProcessGroupExchange:
             tag = self._next_tag(expect.source, expect.target)
             work = self._post("recv", header, expect.source, tag)
             receives[index] = _Incoming(expect=expect, tag=tag, slot=slot, header=header, work=work)
-            # A payload that arrives during `meanwhile` could not be timed.
-            if self._spreader is not None and self.meanwhile is None and 0 not in expect.shape:
+            if self._spreader is not None and 0 not in expect.shape:
                 buffer = self._payload_buffer(slot, _FIRST_PART_NBYTES)
                 work = self._post("recv", buffer, expect.source, tag + 1)
                 receives[index].early_part = _EarlyPart(buffer, work)
@@ -300,11 +273,8 @@ class ProcessGroupExchange:
                 self.counts.received(expect.target, expect.kind, receive.num_bytes, receive.raw_bytes)
 
     def _complete(self, receives: Sequence[_Incoming], sends: Sequence[_Outgoing]) -> None:
-        """Waits for these messages in turn, unless the exchange moves to another group meanwhile."""
-        group = self._group
+        """Waits for these messages in turn."""
         for receive in receives:
-            if self._group is not group:
-                return
             try:
                 receive.packet = self._receive_message(receive)
             except Exception as error:  # raised later: the other threads must finish with their buffers first
@@ -313,8 +283,6 @@ class ProcessGroupExchange:
             message = send.message
             subject = f"{message.kind} from node {message.source} to node {message.target}"
             for work in send.works:
-                if self._group is not group:
-                    return
                 self._wait(work, message.target, subject)
 
     def _receive_message(self, receive: _Incoming) -> Packet | None:
@@ -339,9 +307,8 @@ class ProcessGroupExchange:
             if not self._receive_payload(receive, payload):
                 return None
             receive.payload_s = time.monotonic() - start_s
-            self._links.observe(expect.source, expect.target, header.payload_nbytes, receive.payload_s)
-            sender = self._group_nodes.index(expect.source)
-            show_meter(self.group, sender, self._links[expect.source, expect.target])
+            self.links.observe(expect.source, expect.target, header.payload_nbytes, receive.payload_s)
+            show_meter(self.group, expect.source, self.links[expect.source, expect.target])
             receive.num_bytes += header.payload_nbytes
             receive.raw_bytes = raw_nbytes(header.numel, header.dtype)
         if rejection is not None:
@@ -377,13 +344,12 @@ class ProcessGroupExchange:
 
     def _post(self, direction: str, buffer: torch.Tensor, peer: int, tag: int) -> dist.Work:
         """Starts to "send" ``buffer`` to ``peer``, or to "recv" it from there."""
-        rank = self._group_nodes.index(peer)
         operation = dist.isend if direction == "send" else dist.irecv
         try:
-            self._watchdog.watch(rank)
+            self._watchdog.watch(peer)
             if self._spreader is not None:
-                return self._spreader.post(self.group, direction, buffer, rank, tag)
-            work = operation(buffer, self._ranks[peer], group=self._group, tag=tag)
+                return self._spreader.post(self.group, direction, buffer, peer, tag)
+            work = operation(buffer, dist.get_global_rank(self.group, peer), group=self._group, tag=tag)
         except RuntimeError as error:
             self._mark_broken(f"node {peer}", error)
             raise self._make_error() from error
@@ -392,31 +358,24 @@ class ProcessGroupExchange:
 
     def _wait(self, work: dist.Work, peer: int, subject: str) -> bool:
         """Waits for ``work``. On a timeout or lost peer, marks the exchange as broken; returns False."""
-        group = self._group
         # At least 1 ms, because gloo reads a timeout of 0 as no timeout.
         timeout = timedelta(seconds=max(0.001, self._deadline_s - time.monotonic()))
         waiter = self._spreader or self._watchdog
         try:
-            waiter.wait(work, self._group_nodes.index(peer), timeout)
+            waiter.wait(work, peer, timeout)
         except RuntimeError as error:
-            if self._group is group:
-                self._mark_broken(subject, error)
+            self._mark_broken(subject, error)
             return False
-        return self._group is group  # else this thread was left behind
+        return True
 
     def _mark_broken(self, subject: str, error: Exception) -> None:
         """Also fails the other nodes, which may wait for this one and not for the lost one."""
         if self._broken is None:
             self._broken = describe_failure(f"exchange: {subject}", error)
-            watchdog = self._watchdog  # the exchange may move to another group meanwhile
-            spreader = self._spreader
-            nodes = self._group_nodes
-            lost_nodes = [nodes[rank] for rank in watchdog.list_lost_peers()]
-            if watchdog is self._watchdog:
-                self._broken += describe_lost_peers("node", lost_nodes)
-            watchdog.disconnect()
-            if spreader is not None:
-                spreader.close()
+            self._broken += describe_lost_peers("node", self._watchdog.list_lost_peers())
+            self._watchdog.disconnect()
+            if self._spreader is not None:
+                self._spreader.close()
 
     def _begin_phase(self) -> None:
         self._check_usable()

@@ -58,7 +58,6 @@ class SimulatedExchange:
             raise ValueError(f"exchange: expected at least 1 node, got {num_nodes}")
         self.num_nodes = num_nodes
         self.nodes = tuple(range(num_nodes))
-        self.lost: frozenset[int] = frozenset()  # the training loop sets it
         self.counts = Traffic()
         self._access = Links() if links is None else links
         self._computing = computing
@@ -127,7 +126,7 @@ class SimulatedExchange:
 
         Bytes and time are counted as over a process group, where node 0 collects the flags and answers.
         """
-        peers = [node for node in range(1, self.num_nodes) if node not in self.lost]
+        peers = range(1, self.num_nodes)
         flags = [Flow(peer, 0, num_bytes=1) for peer in peers]
         answers = [Flow(0, peer, num_bytes=1) for peer in peers]
         for flows in (flags, answers):
