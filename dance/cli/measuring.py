@@ -12,7 +12,6 @@ from pathlib import Path
 
 import dance
 from dance.base.files import write_atomic
-from dance.base.launch import EXIT_INTERRUPTED
 from dance.base.progress import Progress
 from dance.base.tcp.system import describe_tcp
 from dance.base.write_text import print_rows
@@ -137,8 +136,7 @@ def run_calibration(arguments: list[str]) -> int:
 
     description = """Measure the codecs on this machine and compute which of them is best for a collective,
 by size of the tensor, mean rate of the link and deviation of that rate. The file is a lookup table for
-dance.policy.Table, which measures the link during training. Takes seconds to a minute;
-Ctrl-C writes the sizes that are done, but replaces no earlier file.
+dance.policy.Table, which measures the link during training. Takes seconds to a minute.
 
 examples:
   dance calibrate --world 4
@@ -149,18 +147,15 @@ examples:
 then, at all ranks with the same file:
   dance.distributed.all_reduce(t, codec=dance.policy.Table("calibration.json"))"""
     config = parse(calibrate.CalibrateConfig, "dance calibrate", description, arguments)
-    out = _parse_output_path("--out", config.out)
+    out = Path(config.out)
+    if out.is_dir() or not out.parent.is_dir():
+        raise ValueError(f"calibrate: --out: expected a file in an existing folder, got {out}")
     with Progress("calibrating") as progress:
         calibration = calibrate.calibrate(config, progress.update)
-    is_partial = "stopped" in calibration.about
-    if is_partial and out.exists():  # A partial result must not replace a file that has all sizes.
-        raise KeyboardInterrupt
     write_atomic(out, (calibration.to_json() + "\n").encode())
     calibrate.print_best(calibration)
-    if is_partial:
-        print(f"stopped {calibration.about['stopped']}")
     print(f"{out} is written; use it: dance.policy.Table({str(out)!r})")
-    return EXIT_INTERRUPTED if is_partial else 0
+    return 0
 
 
 def _calibrate_gan(arguments: list[str]) -> int:
@@ -180,10 +175,3 @@ examples:
     columns = ["Mbit/s", *calibrate_gan.KINDS, "ms per round", "speed-up"]
     print_rows(columns, [calibrate_gan.format_choice(choice) for choice in choices])
     return 0
-
-
-def _parse_output_path(flag: str, text: str) -> Path:
-    path = Path(text)
-    if path.is_dir() or not path.parent.is_dir():
-        raise ValueError(f"calibrate: {flag}: expected a file in an existing folder, got {path}")
-    return path
