@@ -10,7 +10,8 @@ site         the SSH client, which reconnects
 running      starts the ranks of one site and follows the plan
 inside       installed in each rank when it imports torch: makes gloo use the tunnel
 
-The commands are `dance invite`, `dance join` and `dance train --invitation` (docs/sites.md).
+The commands are `dance invite`, `dance join`, and `dance fit` or `dance train` with `--invitation`
+(docs/sites.md).
 
 Terms:
 

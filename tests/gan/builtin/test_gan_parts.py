@@ -117,6 +117,14 @@ def test_folders_that_cannot_be_are_named(tmp_path: Path, break_it: Any) -> None
         run(replace(CONFIG, data=str(tmp_path)))
 
 
+@pytest.mark.parametrize("change", [{"value_range": [9.0, 1.0]}, {"num_images": "many"}])
+def test_a_node_whose_description_is_invalid_is_named(tmp_path: Path, change: dict[str, Any]) -> None:
+    fill(tmp_path / "node-1", 5)
+    fill(tmp_path / "node-2", 5)
+    with pytest.raises(ValueError, match="node-2 has sent an invalid description"):
+        run_data(replace(CONFIG, data=str(tmp_path)), None, lambda infos: [[infos[0], infos[1] | change]])
+
+
 def test_too_few_images_for_the_nodes(tmp_path: Path) -> None:
     fill(tmp_path, 5)
     with pytest.raises(ValueError, match=r"5 images cannot be divided over 6 nodes; use fewer nodes"):
