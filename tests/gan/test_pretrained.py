@@ -63,6 +63,16 @@ def test_missing_and_damaged_files_name_the_remedy(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("offline")
+def test_a_download_names_the_folder_that_lacks_the_network(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
+    monkeypatch.setattr("huggingface_hub.hf_hub_download", lambda *_, **__: "downloaded")
+    locate(RESNET18)
+    assert str(tmp_path / "resnet18.a1_in1k") in capsys.readouterr().err
+
+
+@pytest.mark.usefixtures("offline")
 def test_a_filled_cache_gives_the_pinned_revision_wherever_main_points(tmp_path: Path) -> None:
     cache = tmp_path / "hub" / f"models--{RESNET18.replace('/', '--')}"
     for revision in (REVISIONS[RESNET18], "b" * 40):

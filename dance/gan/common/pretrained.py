@@ -94,10 +94,11 @@ def _fetch_file(name: str, file: str) -> Path:
         return Path(path)
     if constants.HF_HUB_OFFLINE:
         raise ConnectionError("HF_HUB_OFFLINE is set")
+    root = os.environ.get(_FOLDER_VARIABLE) or f"${_FOLDER_VARIABLE}"  # Its value shows a typing error.
     say(
         f"downloading {file} of the pretrained network {name} from huggingface.co into "
         f"{constants.HF_HUB_CACHE}, once; HF_HUB_OFFLINE=1 forbids this. If it stalls, copy the network from "
-        f"another machine into the folder ${_FOLDER_VARIABLE}/{Path(name).name}",
+        f"another machine into the folder {root}/{Path(name).name}",
         to_stderr=True,
     )
     return Path(hf_hub_download(name, file, revision=REVISIONS.get(name)))
