@@ -31,6 +31,7 @@ from dance.gan.builtin.models.losses import choose_loss, gradient_penalty, r1_of
 from dance.gan.builtin.optimizers import make_optimizer, set_rate
 from dance.gan.builtin.process import node_device
 from dance.gan.common.torch_defaults import rng, seeded
+from dance.gan.noise.sectors import Sectors
 
 Inputs = tuple[Tensor, ...]  # the arguments of a generator; in a conditional run the labels are the last
 Match = Callable[[Tensor], Tensor]  # `AttachedGan.match`
@@ -46,10 +47,19 @@ def draw_inputs(
     return (noise, draw_labels(config, round_index, size)) if config.drawn_shares else (noise,)
 
 
-def read_orders(config: RunConfig, orders: Tensor) -> Inputs:
+def choose_randn(config: RunConfig, node: int, *, is_halved: bool) -> Callable[..., Tensor]:
+    """Returns the function that draws a D-Node's noise, from its sector if the run has any."""
+    if not (config.sectors or config.acgan.sectors):
+        return torch.randn
+    return Sectors(node, dict.fromkeys(range(1, config.d_nodes + 1), 1.0), is_halved=is_halved).randn
+
+
+def read_orders(config: RunConfig, orders: Tensor, *, is_halved: bool = False) -> Inputs:
     """Returns the inputs for one `DNode.write_order`, or for several that a hub has joined."""
-    runs = groupby(orders.tolist())
-    batches = [draw_inputs(config, index, node, len(list(rows))) for (index, node), rows in runs]
+    batches = []
+    for (round_index, node), _ in groupby(orders.tolist()):
+        randn = choose_randn(config, node, is_halved=is_halved)
+        batches.append(draw_inputs(config, round_index, node, config.batch_size * config.g_nodes, randn))
     device = node_device(config)
     return tuple(upload_tensor(torch.cat(parts), device) for parts in zip(*batches, strict=True))
 
@@ -101,8 +111,12 @@ class DNode:
         return tuple(upload_tensor(tensor, self.device) for tensor in inputs)
 
     def write_order(self, round_index: int) -> Tensor:
-        """Returns the round and this node for each image, from which `read_orders` draws the same inputs."""
-        return torch.tensor([round_index, self.node], dtype=torch.int32).repeat(self._num_fakes, 1)
+        """Returns the round and this node, from which `read_orders` draws the same inputs.
+
+        A custom generator may have BatchNorm, for which the hub joins orders, and so needs a row per image.
+        """
+        num_rows = self._num_fakes if is_custom(self.config, "generator") else 1
+        return torch.tensor([round_index, self.node], dtype=torch.int32).repeat(num_rows, 1)
 
     def train(self, round_index: int, fakes: Tensor, inputs: Inputs, match: Match | None = None) -> None:
         """Takes the round's local steps, each with other real images and the same ``fakes``."""
@@ -118,10 +132,16 @@ class DNode:
             self.optimizer.step()
 
     def compute_feedback(self, fakes: Tensor, inputs: Inputs) -> Tensor:
-        """Returns the gradient of the generator's mean loss at the images of the last `train`."""
+        """Returns the gradient of the generator's mean loss at the images of the last `train`.
+
+        Early on, most of it asks all images to move alike. The mean image then overshoots and swings, above
+        all under a lag, while little else is learned. ``centring`` weakens that part, which changes no zero
+        of the gradient.
+        """
         images = fakes.detach().requires_grad_()
         loss = self.loss.generator(self.score(images, inputs))
-        return torch.autograd.grad(loss, images)[0]
+        [gradient] = torch.autograd.grad(loss, images)
+        return gradient - self.config.centring * gradient.mean(0) if self.config.centring else gradient
 
     def score(self, fakes: Tensor, inputs: Inputs) -> Tensor:
         """Returns the logits of the images of the last `train`, with their graph."""

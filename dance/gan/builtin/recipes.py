@@ -140,8 +140,11 @@ def matches_images(config: RunConfig) -> bool:
 
 
 def sends_orders(config: RunConfig) -> bool:
-    """Returns whether the hub of AC-GAN can draw a site's inputs, which sectors and a painter prevent."""
-    return config.algorithm == "ac-gan" and not (config.paints or config.sectors or config.acgan.sectors)
+    """Returns whether a hub with the generator draws a site's inputs.
+
+    A painter's come from the site's images, and gossip depends on the engine's knowledge of sectors.
+    """
+    return not (config.paints or (config.sectors and config.topology is not None))
 
 
 def weigh_sites(config: RunConfig, parts: Sequence[NodeData]) -> list[float]:

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 
 from dance.codecs.packet import derive_seed
 from dance.gan.attached import AttachedGan, attach
+from dance.gan.attached.saving.checkpoint_files import CheckpointFiles
 from dance.gan.attached.saving.outside import load_rank
 from dance.gan.builtin import hub
 from dance.gan.builtin.adaptive import SECOND_ROWS, Decision, find_saved_row, find_switch_round
@@ -63,6 +64,12 @@ def _find_second_row(session: Session) -> str | None:
         meeting.post("row is posted", b"yes")
     meeting.wait_for(lambda: meeting.read("row is posted"), f"node {HUB}")
     return next((row for row in SECOND_ROWS if row.encode() == meeting.read("second row")), None)
+
+
+def _has_halved_sectors(checkpoints: Path, node: int) -> bool:
+    """Returns whether the saved weights depend on sectors that are halves."""
+    checkpoint = CheckpointFiles(checkpoints, node).read_newest()
+    return checkpoint is not None and checkpoint.sectors["is_halved"]
 
 
 class _OutlierGuard:
@@ -142,7 +149,8 @@ class _Rank:
             weighting = hub.Weighting(config.acgan.feedback_weights, loss, config.acgan.weight_sharpness)
             generator = weighted = hub.WeightedGenerator(generator, weighting)
         if is_served and sends_orders(config):
-            generator = hub.OrderedGenerator(generator, partial(read_orders, config))
+            is_halved = config.acgan.sectors and _has_halved_sectors(checkpoints, self.session.node)
+            generator = hub.OrderedGenerator(generator, partial(read_orders, config, is_halved=is_halved))
         gan = attach(
             *self.players._replace(generator=generator),
             **vars(recipe),

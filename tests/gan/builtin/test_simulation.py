@@ -17,6 +17,7 @@ import dance
 from dance.bandwidth.units import BYTES_PER_MEGABIT
 from dance.errors import NonFiniteError
 from dance.gan import AcganConfig, FlganConfig, GossipganConfig, MdganConfig, RunConfig
+from dance.gan.attached.saving.checkpoint_files import CheckpointFiles
 from dance.gan.builtin.config.simulation import ABSORB, GENERATE
 from dance.gan.builtin.models.build import build_discriminator
 from dance.gan.builtin.models.weights import read_weights
@@ -45,6 +46,7 @@ ROWS: dict[str, dict[str, Any]] = {
     "stackelberg f2a": {"g_nodes": 2, "acgan": AcganConfig(feedback_weights="f2a")},
     "adaptive": {"layout": "adaptive", "acgan": ADAPTIVE},
     "md-gan": {"algorithm": "md-gan", "mdgan": MdganConfig(period=2)},
+    "centred md-gan in sectors": {"algorithm": "md-gan", "sectors": True, "centring": 0.5},
     "fl-gan": {"algorithm": "fl-gan", "flgan": FlganConfig(period=3)},
     "gossip-gan": {"algorithm": "gossip-gan", "d_nodes": 4, "gossipgan": GossipganConfig(period=3)},
 }
@@ -80,22 +82,38 @@ def make_exact(row: str) -> RunConfig:
     return replace(config, codec="none", **ROWS[row])
 
 
+def begin_in_halves(folder: Path) -> None:
+    """Leaves a run whose sectors are halves, as those of earlier releases are."""
+    train_in(folder, make_exact("sectors"), rounds=2)
+    for rank in range(QUIET.num_nodes):
+        files = CheckpointFiles(next(folder.rglob("gan-step-*")).parent, rank)
+        saved = files.read_newest()
+        saved.sectors["is_halved"] = True
+        files.write(saved)
+
+
 def train_rows_at_rank(rank: int, folder: Path) -> None:
     with as_rank(rank, QUIET):
         for row in ROWS:
             train_in(folder / row, make_exact(row), simulate=False)
         train_in(folder / "resumed", make_exact("fl-gan"), simulate=False, resume=str(folder / "resumed"))
+        train_in(folder / "halves", make_exact("sectors"), simulate=False, resume=str(folder / "halves"))
 
 
 @pytest.mark.processes
 def test_the_engine_agrees_without_compression_and_lag(tmp_path: Path) -> None:
     """Each of 11 rounds rounds weights below 1 a few times by 6e-8. The rows differ by far more."""
     train_in(tmp_path / "real" / "resumed", make_exact("fl-gan"), rounds=6)
+    begin_in_halves(tmp_path / "real" / "halves")
     run_ranks(train_rows_at_rank, 4, tmp_path / "real")
+    begin_in_halves(tmp_path / "halves")
+    train_in(tmp_path / "halves", make_exact("sectors"), resume=str(tmp_path / "halves"))
     for row in ROWS:
         train_in(tmp_path / row, make_exact(row))
-    simulated = {row: read_generator(tmp_path / row) for row in ROWS}
-    errors = {row: (read_generator(tmp_path / "real" / row) - simulated[row]).abs().max() for row in ROWS}
+    simulated = {row: read_generator(tmp_path / row) for row in (*ROWS, "halves")}
+    errors = {
+        row: (read_generator(tmp_path / "real" / row) - simulated[row]).abs().max() for row in simulated
+    }
     assert {row: error for row, error in errors.items() if not error < 2e-6} == {}
     rows = torch.stack(list(simulated.values())).flatten(1)
     assert torch.pdist(rows, p=torch.inf).min() > 2e-5
@@ -156,7 +174,7 @@ def test_a_round_sends_and_takes_what_the_formulas_say(tmp_path: Path) -> None:
     compute = f"{site_s}s; 0: {hub_s}s"
     summary = train_in(tmp_path, QUIET, codec="none", rounds=1, links=links, compute=compute)
     images = 4 * QUIET.batch_size * torch.Size(SHAPE).numel()
-    answer = images + 2 * 4 * QUIET.batch_size  # with the round and the site of each image of the next batch
+    answer = images + 2 * 4  # with the round and the site of the next batch
     assert summary["bytes_sent_by_kind"] == {"image": n * images, "feedback": n * answer}
     byte_s = 1 / (rate * BYTES_PER_MEGABIT)
     first_answer_s = hub_s * GENERATE + images * byte_s + 2 * delay + site_s

@@ -188,6 +188,9 @@ class RunConfig:
     """Weight of the R1 penalty r1 / 2 * |gradient of D at a real image|^2; 0 turns it off."""
     r1_every: PositiveInt = 4
     """Apply R1 every N rounds, scaled by N (lazy regularisation)."""
+    centring: Decay = 0.0
+    """Share of the mean over a batch that is taken out of the feedback. With 0.8, small networks begin to
+    learn much faster, above all under the lag of --codec auto."""
     ema: Decay = 0.995
     """Decay per round of the generator's moving average, which is evaluated; 0 evaluates the raw weights."""
     timeout: Positive = 1800.0

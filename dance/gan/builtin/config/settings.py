@@ -70,10 +70,13 @@ REFUSED: Mapping[Algorithm, Mapping[str, str]] = {
         "--algorithm ac-gan; --model painter takes labels too",
         "grow_rounds": "experts do not send how far they have grown; use --algorithm standalone",
         "mixture": "experts are several generators already; drop it",
+        "centring": "the plan of experts has no such setting; drop it, or use --algorithm ac-gan",
     },
     "standalone": {"megabytes": "standalone sends nothing; drop it, and limit the run by --rounds"},
     **{
-        name: dict.fromkeys(("attention", "grow_rounds", "mixture"), f"{name} trains no networks; drop it")
+        name: dict.fromkeys(
+            ("attention", "grow_rounds", "mixture", "centring"), f"{name} trains no networks; drop it"
+        )
         for name in ("moments", "gaussians")
     },
 }

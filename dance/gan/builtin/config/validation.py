@@ -131,6 +131,7 @@ def find_unsupported_by_painter(config: RunConfig) -> str | None:
         "--latent outside of 32 to 1024": not 32 <= config.latent <= 1024,
         f"--loss {config.loss}": config.loss in ("wgan-gp", "d2gan"),
         "--experts.distil": config.experts.distil,
+        "--centring": config.centring,
         "--sectors": config.sectors,
         "--acgan.sectors": config.acgan.sectors,
         "--acgan.feedback-weights": config.acgan.feedback_weights != "mean",
@@ -215,6 +216,7 @@ def _list_acgan_rules(config: RunConfig) -> Iterator[_Rule]:
             f"{weights} weighs one logit per D-Node, and d2gan has two; use another --loss or weights mean"
         )
         yield "acgan.feedback_weights", config.loss == "d2gan", reason
+        yield "centring", config.centring, f"under {weights} the hub makes the feedback; use weights mean"
     if weights in ("f2a", "ua"):
         problem = f"{weights} reads logits as odds, which those of {config.loss} are not"
         reason = f"{problem}; use --loss non-saturating, or weights f2u or gman"
