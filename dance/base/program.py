@@ -10,15 +10,19 @@ from __future__ import annotations
 
 import json
 import os
+import select
 import shutil
 import signal
 import sys
+import tempfile
 import zipfile
 from collections.abc import Mapping, MutableMapping, Sequence
 from pathlib import Path
 from typing import NoReturn
 
 from dance.base.startup import dance_hooks
+
+_POLL_S = 1.0
 
 
 def resolve_command(program: Sequence[str], example: str) -> list[str]:
@@ -77,6 +81,51 @@ def add_hook(
     if environment.get("PYTHONPATH"):
         folders += environment["PYTHONPATH"].split(os.pathsep)
     environment["PYTHONPATH"] = os.pathsep.join(dict.fromkeys(folders))
+
+
+def leave_notice(environment: MutableMapping[str, str], text: str) -> str | None:
+    """Has ``text`` printed when this process ends, after `execute`, unless the returned file is deleted.
+
+    A command within another keeps the outer notice. Returns None if no file can be written.
+    """
+    if dance_hooks.NOTICE in environment:
+        _pid, _, path = environment[dance_hooks.NOTICE].partition(" ")
+        return path
+    try:
+        with tempfile.NamedTemporaryFile("w", prefix="dance-notice-", delete=False) as file:
+            file.write(text + "\n")
+    except OSError:
+        return None
+    environment[dance_hooks.NOTICE] = f"{os.getpid()} {file.name}"
+    _start_notice_watcher(file.name)
+    return file.name
+
+
+def _start_notice_watcher(path: str) -> None:
+    """Starts a detached process that prints the file ``path`` if it still exists when this one ends.
+
+    A Python program prints and deletes the file itself, so this serves other commands.
+    """
+    try:
+        command_pidfd = os.pidfd_open(os.getpid())
+    except (AttributeError, OSError):  # it needs Linux 5.3
+        return
+    child_pid = os.fork()
+    if child_pid:
+        os.waitpid(child_pid, 0)
+        os.close(command_pidfd)
+        return
+    try:
+        if os.fork() == 0:  # a grandchild, so that the command has no child that it has not started
+            os.setsid()
+            os.closerange(0, 2)  # standard input and output
+            while os.path.exists(path):
+                has_ended, _, _ = select.select([command_pidfd], [], [], _POLL_S)
+                if has_ended:
+                    dance_hooks.print_notice(path)
+                    break
+    finally:
+        os._exit(0)
 
 
 def execute(command: Sequence[str], environment: Mapping[str, str]) -> NoReturn:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import argparse
 import pickle
-from collections.abc import Iterable, Mapping, Sequence
+import zipfile
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -17,14 +19,14 @@ from dance.errors import needed_by
 _SAVE_TENSORS = "save only tensors, as torch.save(model.state_dict(), path) does"
 
 
-def read_floats(paths: Sequence[Path]) -> NDArray[Any]:
+def read_floats(paths: Sequence[Path], say: Callable[[str], None] = lambda _: None) -> NDArray[Any]:
     """Returns the floats of all tensors in the files as one vector; ValueError if there are none.
 
     It is float32, unless all have the same dtype of 16 bits. Scalars, such as Adam's steps, are left out.
     """
     vectors = []
     for path in paths:
-        for array in _load_arrays(path):
+        for array in _load_arrays(path, say):
             is_float = array.dtype.kind == "f" or array.dtype == BITS
             if is_float and array.ndim > 0 and array.size > 0:
                 vectors.append(np.ravel(array))
@@ -44,14 +46,14 @@ def as_float32(x: NDArray[Any]) -> NDArray[np.float32]:
     return np.asarray(to_float32(x) if x.dtype == BITS else x, np.float32)
 
 
-def _load_arrays(path: Path) -> list[NDArray[Any]]:
+def _load_arrays(path: Path, say: Callable[[str], None]) -> list[NDArray[Any]]:
     suffix = path.suffix.lower()
     try:
         if suffix in (".npy", ".npz"):
             loaded = np.load(path, allow_pickle=False)
             return [loaded] if isinstance(loaded, np.ndarray) else [loaded[name] for name in loaded.files]
         if suffix in (".pt", ".pth", ".bin", ".ckpt", ".tar"):
-            return list(_find_tensors(_load_checkpoint(path)))
+            return list(_find_tensors(_load_checkpoint(path, say)))
         if suffix == ".safetensors":
             with needed_by("--data"):
                 from safetensors.torch import load
@@ -64,13 +66,41 @@ def _load_arrays(path: Path) -> list[NDArray[Any]]:
     raise ValueError(f"--data: expected .npy, .npz, .pt, .ckpt or .safetensors, got {path}")
 
 
-def _load_checkpoint(path: Path) -> object:
+class _SkippedObject:
+    """Stands in for a class or function that a checkpoint names, and ignores its data."""
+
+    def __init__(self, *args: object) -> None:
+        pass
+
+    def __setstate__(self, state: object) -> None:
+        pass
+
+
+class _PlainDict:
+    """Stands in for subclasses of dict, because torch's safe loader fills only its own few."""
+
+    def __new__(cls, *args: object) -> Any:
+        return OrderedDict()
+
+
+def _load_checkpoint(path: Path, say: Callable[[str], None]) -> object:
     """Loads a file of `torch.save` with ``weights_only``. Code that it names is neither imported nor run."""
     with needed_by("--data"):
         import torch
 
+    stand_ins: list[Any] = [argparse.Namespace]
     try:
-        with torch.serialization.safe_globals([argparse.Namespace]):
+        if zipfile.is_zipfile(path):  # torch cannot list the names in its old format
+            skipped_names = []
+            for name in sorted(torch.serialization.get_unsafe_globals_in_checkpoint(path)):
+                if name.endswith((".defaultdict", ".AttributeDict")):  # the latter is Lightning's
+                    stand_ins.append((_PlainDict, name))
+                else:
+                    stand_ins.append((_SkippedObject, name))
+                    skipped_names.append(name)
+            if skipped_names:
+                say(f"Left out of {path}: objects of {', '.join(map(repr, skipped_names))}.")
+        with torch.serialization.safe_globals(stand_ins):
             return torch.load(path, map_location="cpu", weights_only=True)
     except pickle.UnpicklingError:  # torch's message advises to turn weights_only off
         raise ValueError(f"it is no checkpoint that loads without running code; {_SAVE_TENSORS}") from None

@@ -110,7 +110,7 @@ def measure(
     all_cases = cases(config) if chosen is None else list(chosen)
     machine: Machine = CudaMachine() if config.device == "cuda" else CpuMachine(config.threads)
     peers = load_peers() if config.peers else None
-    data = as_float32(read_floats(config.data)) if config.data else None
+    data = as_float32(read_floats(config.data, partial(print, file=sys.stderr))) if config.data else None
     measurements = Measurements(peak_gb_s=machine.peak_gb_s)
     try:
         with _native.num_threads(config.threads):

@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 import dance
 from dance.bandwidth import Trace
 from dance.bandwidth.trace import cellular
-from dance.base.write_text import print_rows
+from dance.base.write_text import escape_invisible, print_rows
 from dance.bench.config import codec_of, elements, sized
 from dance.bench.roofline import torch_with_gpu
 from dance.codecs import Codec, Uncompressed
@@ -71,7 +71,8 @@ def calibrate(
     """Returns the time of a call for every size, rate, deviation and codec.
 
     ``on_step`` gets the number of steps done, their total, and the description of the current step.
-    Raises ValueError for invalid settings, and UnavailableError for device cuda without a GPU.
+    After Ctrl-C it returns the finished sizes, if there are any, and `about` says so. Raises ValueError for
+    invalid settings, and UnavailableError for device cuda without a GPU.
     """
     codecs = _choose_codecs(config)
     numels = tuple(sorted({elements(text, "calibrate") for text in config.numel}))
@@ -85,31 +86,40 @@ def calibrate(
     num_steps = len(numels) * (len(codecs) + len(rates))
     step_counter = itertools.count()
     seconds = np.empty((len(numels), len(rates), len(deviations), len(codecs)))
-    for size_index, numel in enumerate(numels):
-        size_text = f"{sized(numel)} elements"
-        speeds = []
-        for codec in codecs:
-            on_step(next(step_counter), num_steps, f"measuring {codec}, {size_text}")
-            speeds.append(measure(codec, numel=min(numel, _MAX_MEASURED_NUMEL)))
-        for rate_index, rate in enumerate(rates):
-            on_step(next(step_counter), num_steps, f"simulating {size_text} over {rate:g} Mbit/s")
-            for deviation_index, deviation in enumerate(deviations):
-                trace = make_trace(rate, deviation, config.seed)
-                seconds[size_index, rate_index, deviation_index] = [
-                    _simulate_call(config, codec, numel, speed, trace)
-                    for codec, speed in zip(codecs, speeds, strict=True)
-                ]
+    num_sizes_done = 0
+    try:
+        for size_index, numel in enumerate(numels):  # size by size, so that a partial result is usable
+            size_text = f"{sized(numel)} elements"
+            speeds = []
+            for codec in codecs:
+                on_step(next(step_counter), num_steps, f"measuring {codec}, {size_text}")
+                speeds.append(measure(codec, numel=min(numel, _MAX_MEASURED_NUMEL)))
+            for rate_index, rate in enumerate(rates):
+                on_step(next(step_counter), num_steps, f"simulating {size_text} over {rate:g} Mbit/s")
+                for deviation_index, deviation in enumerate(deviations):
+                    trace = make_trace(rate, deviation, config.seed)
+                    seconds[size_index, rate_index, deviation_index] = [
+                        _simulate_call(config, codec, numel, speed, trace)
+                        for codec, speed in zip(codecs, speeds, strict=True)
+                    ]
+            num_sizes_done += 1
+    except KeyboardInterrupt:
+        if num_sizes_done == 0:
+            raise
     on_step(num_steps, num_steps, "done")
 
+    metadata = _describe_conditions(config)
+    if num_sizes_done < len(numels):
+        metadata["stopped"] = f"after {num_sizes_done} of {len(numels)} sizes"
     return Calibration(
         collective=config.collective,
         world=config.world,
-        numels=numels,
+        numels=numels[:num_sizes_done],
         mbps=rates,
         deviations=deviations,
         codecs=codecs,
-        seconds=seconds,
-        about=_describe_conditions(config),
+        seconds=seconds[:num_sizes_done],
+        about=metadata,
     )
 
 
@@ -177,12 +187,17 @@ def print_best(calibration: Calibration) -> None:
     """Prints one table per size with the fastest codec for every link; "none" means no compression."""
     for numel, seconds in zip(calibration.numels, calibration.seconds, strict=True):
         call = f"{calibration.collective}, {sized(numel)} elements, {calibration.world} ranks"
-        print(f"{call}: fastest codec, speed-up")
-        rows = [
-            [f"{rate:g}", *_format_row(calibration.codecs, rate_seconds)]
-            for rate, rate_seconds in zip(calibration.mbps, seconds, strict=True)
-        ]
-        print_rows(["Mbit/s", *(f"dev. {deviation:.0%}" for deviation in calibration.deviations)], rows)
+        cells = [_format_row(calibration.codecs, rate_seconds) for rate_seconds in seconds]
+        print_links(f"{call}: fastest codec, speed-up", calibration.mbps, calibration.deviations, cells)
+
+
+def print_links(
+    title: str, mbps: Sequence[float], deviations: Sequence[float], cells: Sequence[Sequence[str]]
+) -> None:
+    """Prints a table with a row for each rate and a column for each deviation."""
+    print(escape_invisible(title))
+    columns = ["Mbit/s", *(f"dev. {deviation:.0%}" for deviation in deviations)]
+    print_rows(columns, [[f"{rate:g}", *row] for rate, row in zip(mbps, cells, strict=True)])
 
 
 def _format_row(codecs: Sequence[Codec], seconds: NDArray[np.float64]) -> list[str]:

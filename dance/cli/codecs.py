@@ -65,7 +65,7 @@ def make_data(paths: Sequence[Path], say: Callable[[str], None] = lambda _: None
         "heavy-tailed": np.random.default_rng(2).standard_t(3, _NUMEL).astype(np.float32),
     }
     if paths:
-        x = read_floats(paths)
+        x = read_floats(paths, say)
         data[_YOURS] = x
         say(f"Your data has {x.size:,} elements, encoded from {'bfloat16' if x.dtype == BITS else x.dtype}.")
     return data

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import dance
 from dance.base.files import write_atomic
+from dance.base.launch import EXIT_INTERRUPTED
 from dance.base.progress import Progress
 from dance.base.tcp.system import describe_tcp
 from dance.base.write_text import print_rows
@@ -136,7 +137,8 @@ def run_calibration(arguments: list[str]) -> int:
 
     description = """Measure the codecs on this machine and compute which of them is best for a collective,
 by size of the tensor, mean rate of the link and deviation of that rate. The file is a lookup table for
-dance.policy.Table, which measures the link during training. Takes seconds to a minute.
+dance.policy.Table, which measures the link during training. Takes seconds to a minute;
+Ctrl-C writes the sizes that are done, but replaces no earlier file.
 
 examples:
   dance calibrate --world 4
@@ -147,15 +149,18 @@ examples:
 then, at all ranks with the same file:
   dance.distributed.all_reduce(t, codec=dance.policy.Table("calibration.json"))"""
     config = parse(calibrate.CalibrateConfig, "dance calibrate", description, arguments)
-    out = Path(config.out)
-    if out.is_dir() or not out.parent.is_dir():
-        raise ValueError(f"calibrate: --out: expected a file in an existing folder, got {out}")
+    out = _parse_output_path("--out", config.out)
     with Progress("calibrating") as progress:
         calibration = calibrate.calibrate(config, progress.update)
+    is_partial = "stopped" in calibration.about
+    if is_partial and out.exists():  # A partial result must not replace a file that has all sizes.
+        raise KeyboardInterrupt
     write_atomic(out, (calibration.to_json() + "\n").encode())
     calibrate.print_best(calibration)
+    if is_partial:
+        print(f"stopped {calibration.about['stopped']}")
     print(f"{out} is written; use it: dance.policy.Table({str(out)!r})")
-    return 0
+    return EXIT_INTERRUPTED if is_partial else 0
 
 
 def _calibrate_gan(arguments: list[str]) -> int:
@@ -175,3 +180,10 @@ examples:
     columns = ["Mbit/s", *calibrate_gan.KINDS, "ms per round", "speed-up"]
     print_rows(columns, [calibrate_gan.format_choice(choice) for choice in choices])
     return 0
+
+
+def _parse_output_path(flag: str, text: str) -> Path:
+    path = Path(text)
+    if path.is_dir() or not path.parent.is_dir():
+        raise ValueError(f"calibrate: {flag}: expected a file in an existing folder, got {path}")
+    return path

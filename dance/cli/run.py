@@ -5,13 +5,20 @@ from __future__ import annotations
 import os
 from collections.abc import MutableMapping, Sequence
 from dataclasses import asdict, dataclass, replace
+from pathlib import Path
 from typing import NoReturn
 
-from dance.base.program import add_hook, execute, resolve_command
+from dance.base import slurm
+from dance.base.program import add_hook, execute, leave_notice, resolve_command
 from dance.base.startup.dance_hooks import RULES
 from dance.cli.parsing import exit_with_help, parse
 
 _WITH_VALUE = ("--sums", "--pairs", "--copies")
+_NO_RANKS = (
+    "dance: no rank has reported to this command. Those on other machines or in containers cannot, and print "
+    "their own summary. If there is none, no process with the rules has called init_process_group: ranks "
+    "must have dance installed, inherit PYTHONPATH and DANCE_RULES, and run without python -I, -E or -S"
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -59,18 +66,17 @@ def parse_rules(
     return rules
 
 
-def add_rules(environment: MutableMapping[str, str], rules: RulesConfig) -> None:
+def add_rules(environment: MutableMapping[str, str], rules: RulesConfig, notice: str | None = None) -> None:
     """Makes the processes with this ``environment`` compress by ``rules``."""
-    add_hook(environment, RULES, "dance.integrations.any_program.launched", asdict(rules))
+    add_hook(
+        environment, RULES, "dance.integrations.any_program.launched", asdict(rules) | {"notice": notice}
+    )
 
 
 def run(arguments: list[str], launcher_flags: Sequence[str] = ()) -> NoReturn:
     """Replaces this process by the program, which gets ``launcher_flags`` before its own arguments."""
     description = """Run any command, unchanged, with compressed torch.distributed calls in all ranks that it
 starts. By default no bit changes, and a fast link is left alone (docs/other_methods.md).
-
-At the end each machine prints a summary. If none appears, nothing was compressed: ranks must have dance
-installed, inherit PYTHONPATH and DANCE_RULES, and run without python -I, -E or -S.
 
 examples:
   dance run torchrun --nproc-per-node 2 train.py --epochs 3
@@ -85,10 +91,16 @@ examples:
     position = len(command) - len(program_arguments)
     command[position:position] = launcher_flags
     environment = dict(os.environ)
-    add_rules(environment, rules)
+    notice = None
+    task = slurm.read_task()
+    if environment.get("LOCAL_RANK", "0") == "0" and (task is None or task.local_rank == 0):
+        notice = leave_notice(environment, _NO_RANKS)
+    add_rules(environment, rules, notice)
     try:
         execute(command, environment)
     except OSError as error:
+        if notice is not None:
+            Path(notice).unlink(missing_ok=True)
         raise ValueError(
             f"{command[0]}: {error.strerror}; check its #! line, or name its interpreter before it"
         ) from error

@@ -132,13 +132,15 @@ def test_a_script_sees_what_it_sees_under_python(script: str, program: list[str]
     assert plain.stderr.endswith("ValueError\n")
     assert launched.returncode == 1
     assert launched.stdout == "customized\n" + plain.stdout  # once for the command `dance` itself
-    assert launched.stderr == plain.stderr
+    assert launched.stderr.startswith(plain.stderr + "dance: no rank has reported")
 
 
 @pytest.mark.processes
-def test_a_shell_keeps_its_signals() -> None:
+@pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="only Linux can wait for another's child")
+def test_a_shell_keeps_its_signals_and_is_told_that_no_rank_has_reported() -> None:
     done = dance_run("sh", "-c", "kill -PIPE $$")
     assert done.returncode == -signal.SIGPIPE
+    assert done.stderr.count("no rank has reported") == 1
 
 
 @pytest.mark.processes

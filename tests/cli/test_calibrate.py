@@ -126,6 +126,22 @@ def test_ctrl_c_leaves_an_earlier_file_as_it_was(
     assert [each.name for each in tmp_path.iterdir()] == ["table.json"]
 
 
+def test_ctrl_c_keeps_the_sizes_that_are_done(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def interrupted(codec: Any, *, numel: int, **_: Any) -> CodecSpeed:
+        if numel == 3000:
+            raise KeyboardInterrupt
+        return CodecSpeed(encode_s=1e-9, decode_s=1e-9)
+
+    monkeypatch.setattr("dance.cli.calibrate.measure_speed", interrupted)
+    path = tmp_path / "table.json"
+    command = ["calibrate", "--codec", "int8", "--numel", "1000", "2000", "3000", "--out", str(path)]
+    assert cli.main(command) == 130
+    before = path.read_bytes()
+    assert Table(path).calibration.numels == (1000, 2000)
+    assert cli.main([*command, "--mbps", "5"]) == 130  # a file that is there stays
+    assert path.read_bytes() == before
+
+
 def test_speeds_are_the_best_of_a_few_calls(monkeypatch: pytest.MonkeyPatch) -> None:
     # Of a clock that only the calls move: the first encode is not timed, the fastest of the next counts.
     now = 0.0

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import json
 import re
+from collections import defaultdict
 from pathlib import Path
 
 import numpy as np
@@ -78,9 +79,15 @@ def test_a_checkpoint_gives_its_tensors_without_running_its_code(is_zip: bool, t
     if is_zip or torch.__version__ < "2.16":  # its safe loader takes only zip files
         np.testing.assert_array_equal(read_floats([path]), SIGNS.ravel())
 
-    torch.save(checkpoint | {"more": Settings()}, path, _use_new_zipfile_serialization=is_zip)
-    with pytest.raises(ValueError, match="without running code; save only tensors"):
-        read_floats([path])
+    checkpoint["more"] = [Settings(), tmp_path, np.float64(0.5), np.arange(3), defaultdict(list, loss=[1.0])]
+    torch.save(checkpoint, path, _use_new_zipfile_serialization=is_zip)
+    if is_zip:
+        notes: list[str] = []
+        np.testing.assert_array_equal(read_floats([path], notes.append), SIGNS.ravel())
+        assert "Settings" in notes[0]
+    else:
+        with pytest.raises(ValueError, match="without running code; save only tensors"):
+            read_floats([path])
 
 
 def test_files_without_floats_are_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -6,8 +6,10 @@ of weight.
 
 from __future__ import annotations
 
+import atexit
 import os
 import sys
+from contextlib import suppress
 from importlib import import_module
 from importlib.machinery import ModuleSpec
 from importlib.util import find_spec
@@ -16,6 +18,7 @@ from types import ModuleType
 # Each variable holds, as JSON, a module of dance and the arguments of its function `install`.
 TUNNEL = "DANCE_TUNNEL"
 RULES = "DANCE_RULES"
+NOTICE = "DANCE_NOTICE"  # the id of the command's process, and the file of `print_notice`
 FOLDER = os.path.dirname(os.path.abspath(__file__))
 
 
@@ -84,8 +87,27 @@ def _install(hook_text: str) -> None:
     module.install(**hook["arguments"])
 
 
+def print_notice(path: str) -> None:
+    """Prints and deletes a file, unless another process has deleted it first."""
+    with suppress(OSError):
+        with open(path, "rb") as file:
+            text = file.read()
+        os.unlink(path)
+        os.write(2, text)
+
+
+def _print_notice_of_command(pid: int, path: str) -> None:
+    if os.getpid() == pid:  # and not a forked child
+        with suppress(OSError, ValueError, AttributeError):  # the program may have closed it
+            sys.stdout.flush()
+        print_notice(path)
+
+
 def start() -> None:
     """Begins to watch the imports of this process."""
     watcher = _TorchWatcher([os.environ[name] for name in (TUNNEL, RULES) if os.environ.get(name)])
     sys.meta_path.insert(0, watcher)
     watcher.install_if_ready()  # a .pth file may have imported torch
+    pid, _, path = os.environ.get(NOTICE, "").partition(" ")
+    if pid == str(os.getpid()):
+        atexit.register(_print_notice_of_command, int(pid), path)

@@ -15,8 +15,11 @@ from dance.distributed.groups.torch_internals import after_new_group
 from dance.integrations.any_program.compression import Compression, compress_all
 
 
-def install(*, sums: str, pairs: str, copies: str, always: bool) -> None:
-    """Calls `compress_all`, and prints its summary at exit if this process becomes a rank."""
+def install(*, sums: str, pairs: str, copies: str, always: bool, notice: str | None) -> None:
+    """Calls `compress_all`, and prints its summary at exit if this process becomes a rank.
+
+    ``notice`` is a file whose text `dance run` prints at its end if no process became a rank and deleted it.
+    """
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # the command has warned once, and the summary says the rest
         compression = compress_all(sums=sums, pairs=pairs, copies=copies, always=always)
@@ -28,6 +31,9 @@ def install(*, sums: str, pairs: str, copies: str, always: bool) -> None:
         if os.getpid() in rank_pids or dist.is_initialized():
             return
         rank_pids.add(os.getpid())
+        if notice is not None:
+            with suppress(OSError):
+                os.unlink(notice)
         rank = group.rank()
         if slurm.get_local_rank(rank, group.size()) == 0 or rank == 0:  # one summary per machine
             # Unlike atexit, this also runs in the children that multiprocessing has forked.
