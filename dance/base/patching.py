@@ -31,6 +31,8 @@ Importing dance replaces nothing in torch, and no method is replaced only to war
   turn.
 - ``TrainingArguments.__post_init__``, ``Trainer.create_accelerator_and_postprocess`` and
   ``PartialState.on_main_process`` (a trainer with ``members``): only one node is the main process.
+- ``train``, ``save_model``, ``evaluate`` and ``predict`` of ``Trainer`` (``Members.per_machine()``): an
+  evaluation reads all examples at each rank, and a further Trainer is a single process.
 - The constructor of Accelerate's ``PartialState`` (``Members.from_env()``): it would wait for a default group
   of all ranks.
 - ``sys.excepthook`` (``Members``): tracebacks name the node; it stays if ``close()`` is called during an

@@ -28,8 +28,8 @@ Terms:
 - To *sync* is to average the ranks' models now, outside of the schedule.
 - Ranks have *own data* if their datasets differ. Each then reads all of its dataset instead of a part.
 
-With ``members`` the trainer is a single process at each node, and only dance connects the nodes: by local
-SGD, or without ``every`` by the adapters in `synchronous`.
+With ``members`` and ``every`` the trainer is a single process at each node, and only local SGD connects the
+nodes. Without ``every`` the adapters in `synchronous` take over.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from dance.distributed.members import Members
-from dance.integrations import checkpoints, sharded
+from dance.integrations import checkpoints, report, sharded
 from dance.integrations.extra_batches import draw_extra_batches
 from dance.integrations.members import MainProcess
 from dance.integrations.run import Run
@@ -134,6 +134,11 @@ class DanceCallback(TrainerCallback):  # type: ignore[misc]
         if self._run.done:  # it has reached its own limit of steps, or its deadline
             _stop_training(args, control)
         self._agreed_actions = _list_actions(control)
+
+    def on_log(self, *_: object, logs: dict[str, object], **_objects: object) -> None:
+        add_to_training_log(
+            self._trainer, logs, lambda texts: report.make_log_entries(self._run.stats(), texts=texts)
+        )
 
     def agree_on_actions(self) -> None:
         """Postpones what callbacks have asked for at some ranks only, to a step at which all ranks do it."""
@@ -275,6 +280,18 @@ class MembersCallback(DanceCallback):
             self._run.leave()
         else:
             self._run.leave(finished=False)
+
+
+def add_to_training_log(
+    trainer: Trainer, logs: dict[str, object], make_entries: Callable[..., dict[str, object]]
+) -> None:
+    """Adds the statistics of a run to the ``logs`` of ``on_log``, unless those are of an evaluation."""
+    if "loss" in logs or "train_loss" in logs:
+        takes_texts = all(tracker in report.TEXT_TRACKERS for tracker in trainer.args.report_to or ())
+        entries = make_entries(texts=takes_texts and "loss" in logs)  # ``train`` returns the last logs
+        logs.update(entries)
+        for copied_logs in trainer.state.log_history[-1:]:  # the trainer has just appended them
+            copied_logs.update(entries)
 
 
 def _stop_training(args: TrainingArguments, control: TrainerControl) -> None:

@@ -46,26 +46,41 @@ class Gathers:
         """Replaces the Accelerator's collective ``name``, whose method is ``original``."""
         if not self._is_training():
             return original(*args, **kwargs)
-        frame, _ = find_caller("accelerate")  # the first one outside of accelerate and this package
-        function = (frame.f_globals.get("__name__"), frame.f_code.co_name)
-        if name == "gather" and (self.bookkeeping or function in _TRL_METRICS):
-            return recursively_apply(self._gather_within_site, *args, *kwargs.values())
+        if name == "gather" and (self.bookkeeping or is_metric_of_trl()):
+            return self._gather_within_site(*args, *kwargs.values())
         averaging = self._run.averaging
         if not averaging.in_sync:  # the ranks have trained since their last average
             averaging.check_not_late(f"accelerator.{name}")
             averaging.find_swaps()  # notes swapped weights, so that they are averaged uncompressed
         return original(*args, **kwargs)
 
-    def _gather_within_site(self, tensor: torch.Tensor) -> torch.Tensor:
+    def _gather_within_site(self, values: object) -> object:
         """Returns the result of a gather if all other sites had the values of this one."""
-        row = tensor.detach().contiguous()
-        if row.dim() == 0:
-            row = row.reshape(1)
         site = self._run.site
         if site is None:
-            return torch.cat([row] * self._world)
-        site_rows = [torch.empty_like(row) for _ in range(site.size())]
-        with bypass():  # `compress_all` must not compress this collective
-            dist.all_gather(site_rows, row, group=site)
-        num_sites = self._world // site.size()
-        return torch.cat(site_rows * num_sites)
+            return repeat_rows(values, self._world)
+        site_values = recursively_apply(partial(_gather_rows, site), values)
+        return repeat_rows(site_values, self._world // site.size())
+
+
+def is_metric_of_trl() -> bool:
+    """Returns whether TRL has called the present collective, only to log a metric."""
+    frame, _ = find_caller("accelerate")  # the first one outside of accelerate and this package
+    return (frame.f_globals.get("__name__"), frame.f_code.co_name) in _TRL_METRICS
+
+
+def repeat_rows(values: object, count: int) -> object:
+    """Returns the result of a gather in which ``count`` ranks have these nested tensors."""
+    return recursively_apply(lambda tensor: torch.cat([_as_rows(tensor)] * count), values)
+
+
+def _gather_rows(site: dist.ProcessGroup, tensor: torch.Tensor) -> torch.Tensor:
+    row = _as_rows(tensor)
+    rows = [torch.empty_like(row) for _ in range(site.size())]
+    with bypass():  # `compress_all` must not compress this collective
+        dist.all_gather(rows, row, group=site)
+    return torch.cat(rows)
+
+
+def _as_rows(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor.detach().reshape(tensor.shape or 1).contiguous()

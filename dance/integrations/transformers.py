@@ -15,7 +15,7 @@ from transformers.training_args import ParallelMode
 
 from dance.base.patching import PatchSet
 from dance.distributed.engine.bypass import bypass
-from dance.integrations import checkpoints, report, sharded
+from dance.integrations import checkpoints, sharded
 from dance.integrations.callbacks import DanceCallback, MembersCallback, collect_parts, is_sharded_by_program
 from dance.integrations.gathers import Gathers
 from dance.integrations.loaders import Loaders
@@ -67,14 +67,6 @@ def install(trainer: Trainer, run: Run) -> None:
         except KeyboardInterrupt:  # it finds the ranks at different steps
             run.averaging.is_alone = True
             raise
-
-    @run.patches.around(trainer, "log")
-    def log(original: Callable[..., None], logs: dict[str, object], *args: object, **kwargs: object) -> None:
-        """Adds the statistics of the run to the logs of training, but not to those of evaluations."""
-        if "loss" in logs or "train_loss" in logs:
-            takes_texts = all(tracker in report.TEXT_TRACKERS for tracker in trainer.args.report_to or ())
-            logs = logs | report.make_log_entries(run.stats(), texts=takes_texts)
-        original(logs, *args, **kwargs)
 
     if run.members is None:
         _divide_data(trainer, run)

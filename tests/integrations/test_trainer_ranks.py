@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -11,7 +12,7 @@ import torch.distributed.checkpoint as dcp
 from torch import nn
 from torch.utils.data import DataLoader
 from trainer_nodes import direct, run_machines
-from trainers import arguments, weights
+from trainers import Net, arguments, llama, rows, weights
 
 import dance
 import dance.distributed as dd
@@ -20,11 +21,11 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow]
 KEPT_OBJECTS = []  # plain DDP can deadlock if it is freed after its group
 
 
-def compare(launcher, script, options):
+def compare(launcher, script, options, sizes=(2, 1)):
     launcher.is_torchrun = True
-    expected = run_machines(launcher, script, (2, 1), options | {"under_ddp": True})
+    expected = run_machines(launcher, script, sizes, options | {"under_ddp": True})
     launcher.renew_store()
-    return expected, run_machines(launcher, script, (2, 1), options | {"under_ddp": False})
+    return expected, run_machines(launcher, script, sizes, options | {"under_ddp": False})
 
 
 def make_calls(accelerator, rank):
@@ -171,6 +172,77 @@ def count_in_epochs(rank, under_ddp, **options):
 def test_a_trainer_has_the_steps_rates_and_collectives_of_ddp(drops_last):
     expected, results = direct(compare, count_in_epochs, {"dataloader_drop_last": drops_last})
     assert results == expected
+
+
+def gather_in_loss(rank, under_ddp):
+    from transformers import Trainer
+
+    class Gathering(Trainer):
+        def compute_loss(self, model, inputs, *args, **kwargs):
+            labels = self.accelerator.gather(inputs["labels"][:, -1] * 0 + rank)
+            seen.append((self.args.world_size, labels.tolist()))
+            return super().compute_loss(model, inputs, *args, **kwargs)
+
+    seen = []
+    members = None if under_ddp else dance.Members.per_machine(timeout_s=20.0)
+    options = {"optim": "sgd", "max_grad_norm": 0.0, "train_sampling_strategy": "sequential"}
+    data = [dict.fromkeys(("input_ids", "labels"), torch.arange(4) + index) for index in range(24)]
+    trainer = Gathering(llama(), arguments(max_steps=4, logging_steps=2, **options), None, data)
+    KEPT_OBJECTS.append(trainer)
+    if not under_ddp:
+        dance.attach(trainer, members=members, codec="none", look_ahead=0)
+    trainer.train()
+    losses = [entry.get("loss", entry.get("train_loss")) for entry in trainer.state.log_history]
+    return seen, trainer.state.total_flos, losses + weights(trainer.model)
+
+
+def test_a_trainer_has_the_ranks_of_ddp_in_its_loss_and_logs_their_mean():
+    for expected, result in zip(*direct(compare, gather_in_loss, {}, (1, 1)), strict=True):
+        assert result[:2] == expected[:2]
+        assert result[2] == pytest.approx(expected[2], abs=1e-5)  # float32 sums of values below 4
+
+
+def count_exchanges(rank):
+    import datasets
+    import tokenizers
+    import trl
+    from transformers import PreTrainedTokenizerFast, TrainerCallback
+
+    class Counter(TrainerCallback):
+        def on_step_end(self, *_, **_objects):
+            counts.append(exchange.call_count)
+
+    counts = []
+    members = dance.Members.per_machine(timeout_s=20.0)
+    words = tokenizers.Tokenizer(tokenizers.models.WordLevel({str(i): i for i in range(32)}, "0"))
+    tokenizer = PreTrainedTokenizerFast(tokenizer_object=words, eos_token="1", pad_token="0")
+    args = arguments(kind=trl.SFTConfig, max_steps=3, bf16=False, include_num_input_tokens_seen=True)
+    data = datasets.Dataset.from_dict({"input_ids": [[2, 3, 4]] * 16})
+    trainer = trl.SFTTrainer(llama(), args, None, data, processing_class=tokenizer, callbacks=[Counter()])
+    dance.attach(trainer, members=members)
+    board = dist.group.WORLD.board
+    with mock.patch.object(board, "exchange", wraps=board.exchange) as exchange:
+        trainer.train()
+    return counts, trainer.state.num_input_tokens_seen
+
+
+def test_a_step_without_a_log_does_not_wait_for_the_store():
+    pytest.importorskip("trl")
+    assert direct(run_machines, count_exchanges, (1, 1), {}) == [([0, 0, 0], 3 * 2 * 2 * 3)] * 2
+
+
+def split_generations(rank):
+    from transformers import Trainer
+
+    members = dance.Members.per_machine()
+    args = arguments(max_steps=1)
+    args.num_generations = 4  # as in the arguments of GRPO
+    with pytest.raises(ValueError, match="a multiple of num_generations"):
+        dance.attach(Trainer(Net(), args, None, rows(8)), members=members)
+
+
+def test_a_group_of_generations_must_not_span_ranks():
+    direct(run_machines, split_generations, (1,), {})
 
 
 def load_best_model(rank):

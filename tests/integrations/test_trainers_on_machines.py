@@ -69,6 +69,7 @@ def with_trainer(rank, older=False, victim=None, returns=False, **more):
         "weights": weights(trainer.model),
         "tokens": trainer.state.num_input_tokens_seen,
         "losses": {entry["step"]: entry["eval_loss"] for entry in history if "eval_loss" in entry},
+        "training_losses": {entry["step"]: entry["loss"] for entry in history if "loss" in entry},
         "seen": trainer.model.seen,
         "logged": set().union(*history),
     }
@@ -181,6 +182,25 @@ def test_a_machine_of_trainers_returns_with_its_older_checkpoint():
         assert 0 < len(result["seen"]) <= 6 * (STEPS - AWAITED_IN)
         assert (result["weights"], result["tokens"]) == (first["weights"], first["tokens"])
         assert result["losses"][STEPS] == first["losses"][STEPS]
+
+
+def return_between_logs(launcher):
+    options = {"learning_rate": 0.0, "logging_steps": STEPS, "eval_strategy": "no"}
+    launcher.start_machines(with_trainer, [0, 1], (1, 2), victim=2, returns=True, **options)
+    launcher.wait_for_file("awaited")
+    launcher.join(1, 2)
+    launcher.start_machines(with_trainer, [1], (1, 2), **options)
+    results = launcher.join(0, 1, 2)
+    launcher.renew_store()
+    return results, run_machines(launcher, with_trainer, (1, 2), options)
+
+
+def test_the_mean_loss_of_the_ranks_survives_a_machine_that_returns_between_two_logs():
+    results, unbroken = direct(return_between_logs)
+    for result in results:
+        assert result["training_losses"] == results[0]["training_losses"]
+        # The weights stay, so only the batches differ.
+        assert result["training_losses"] == pytest.approx(unbroken[0]["training_losses"], rel=0.1)
 
 
 def resume(launcher):

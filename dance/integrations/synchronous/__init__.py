@@ -1,6 +1,7 @@
 """Trainers with ``members`` and without ``every``: adapters of the run in `dance.synchronous`.
 
-Each node's trainer is a single process, which evaluates and saves by itself.
+Each node evaluates and saves by itself. Its trainer has the ranks of DDP after ``Members.per_machine()``, and
+is a single process after ``Members.from_env()``.
 
     attachment      `SynchronousAttachment`, which the user gets
     transformers    the adapter for a Trainer

@@ -5,18 +5,19 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
 from accelerate import Accelerator
-from accelerate.utils import send_to_device
+from accelerate.utils import DistributedType, send_to_device
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
 from dance.distributed.members import find_world
 from dance.integrations import report
-from dance.integrations.members import MainProcess, act_alone
+from dance.integrations.members import MainProcess, act_alone, update_state
 from dance.integrations.patching import check_library
 from dance.integrations.preparing import check_nothing_prepared
 from dance.integrations.streams import divide_stream
@@ -74,9 +75,10 @@ class _AcceleratorAttachment(SynchronousAttachment):
         """Gives the script the ranks, the collectives and the loaders of DDP."""
         accelerator = self._accelerator
         self._ranks.connect(self.patches)
-        self._ranks.keep_local(self.patches, accelerator, "prepare")
         self.patches.wrap(accelerator, "prepare_data_loader", self._shard_loader)
-        self.patches.after(accelerator, "end_training", self._ranks.launched.disconnect().apply)
+        self.patches.after(
+            accelerator, "end_training", partial(update_state, distributed_type=DistributedType.NO)
+        )
 
     def _shard_loader(
         self, original: Callable[..., Any], data_loader: DataLoader[Any], *args: object, **kwargs: object

@@ -42,9 +42,10 @@ class SynchronousAttachment(Attachment):
     lacks that machine's examples, but ``trainer.evaluate`` and ``trainer.predict`` read all examples at each
     rank, whose default group then has no other, except in callbacks. With ``load_best_model_at_end``, a
     machine that lacks the best checkpoint copies the weights from another. A further Trainer in the script is
-    a single process. Within a Trainer's own methods, such as ``compute_loss``, ``args.world_size`` is 1, and
-    only torch.distributed reaches the other ranks. ``torch.distributed.checkpoint`` writes a whole checkpoint
-    at each machine, so give each its own folder.
+    a single process. Within ``get_train_dataloader`` and while a Trainer saves, ``args.world_size`` is 1, and
+    only torch.distributed reaches the other ranks. Each gather takes a round trip, also those of the logged
+    loss; TRL's metrics of each step stay this rank's own. ``torch.distributed.checkpoint`` writes a whole
+    checkpoint at each machine, so give each its own folder.
 
     With ``Members.from_env()`` each process is a node, whose trainer is a single process. It is rank 0 of a
     default group without others, so tell the nodes apart by the trainer's ``process_index``, which is the

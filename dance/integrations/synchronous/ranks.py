@@ -1,12 +1,11 @@
-"""`Ranks`: lets Accelerate use the ranks of a `World` for the script, but not for its own work."""
+"""`Ranks`: a trainer sees the true ranks of a `World`, except within the few methods that work alone."""
 
 from __future__ import annotations
 
 import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from functools import cache, partial
-from typing import NamedTuple
+from functools import cache
 
 import torch.distributed as dist
 from accelerate import Accelerator
@@ -16,6 +15,7 @@ from torch import nn
 
 from dance.base.patching import FOR_PROCESS, PatchSet
 from dance.distributed.members import Members, World, find_world
+from dance.integrations.gathers import is_metric_of_trl, repeat_rows
 from dance.integrations.members import (
     check_whole_model,
     leave_default_group,
@@ -26,40 +26,16 @@ from dance.integrations.members import (
 from dance.integrations.module_alias import make_alias, resolve_alias, unwrap_model
 
 
-class View(NamedTuple):
-    """What Accelerate believes about the other processes; by default, that there are none."""
-
-    distributed_type: DistributedType = DistributedType.NO
-    num_processes: int = 1
-
-    @classmethod
-    def read(cls) -> View:
-        state = PartialState()
-        return cls(state.distributed_type, state.num_processes)
-
-    def disconnect(self) -> View:
-        """Returns a view with the same ranks, in which collectives do nothing."""
-        return self._replace(distributed_type=DistributedType.NO)
-
-    def apply(self) -> None:
-        update_state(**self._asdict())
-
-    def applied(self) -> AbstractContextManager[None]:
-        return replace_state(**self._asdict())
-
-
 class Ranks:
     """Keeps the default group if it is a `World`, and else makes a single process.
 
     Attributes:
         world: That group.
-        launched: The view of DDP.
     """
 
     def __init__(self, accelerator: Accelerator, members: Members) -> None:
         self.world: World | None = find_world()
-        self.launched = View.read()
-        self._is_local = False  # whether the accelerator's gathers and reductions leave out the other ranks
+        self._launched_type = PartialState().distributed_type
         self._accelerator = accelerator
         if self.world is None:
             leave_default_group(accelerator, members)
@@ -72,12 +48,11 @@ class Ranks:
         self.keep_saving()
 
     def connect(self, patches: PatchSet) -> None:
-        """Makes the collective methods of the accelerator reach all ranks, whatever the present view."""
+        """Lets a gather or a reduction that only some ranks make return the values of this rank."""
         for name in ("gather", "gather_for_metrics", "pad_across_processes", "reduce"):
             patches.wrap(self._accelerator, name, self._combine)
         for name in ("_gpu_gather", "_gpu_gather_object"):  # those of `accelerate.utils`, also on a CPU
             patches.wrap(operations, name, self._gather)
-        self.show(patches, self._accelerator, "check_trigger")
 
     def leave_ddp_out(self, patches: PatchSet) -> None:
         """Makes the accelerator prepare models without DDP, whose gradients the run averages."""
@@ -91,21 +66,9 @@ class Ranks:
             evaluation_mode: bool = False,
         ) -> nn.Module:
             model = resolve_alias(model)
-            with View.read().disconnect().applied():
+            with hide_ranks():
                 prepared = original(model, device_placement=device_placement, evaluation_mode=evaluation_mode)
             return prepared if evaluation_mode else make_alias(prepared, model)
-
-    def keep_local(self, patches: PatchSet, owner: object, name: str) -> None:
-        """Makes a method of ``owner`` work without the other ranks."""
-        patches.wrap(owner, name, partial(self._call, True))
-
-    def show(self, patches: PatchSet, owner: object, name: str) -> None:
-        """Lets a method of ``owner``, and whatever it calls, see and reach the launcher's ranks."""
-        patches.wrap(owner, name, partial(self._call, False))
-
-    def hide(self, patches: PatchSet, owner: object, name: str) -> None:
-        """Makes a method of ``owner`` see a single process."""
-        patches.wrap(owner, name, _call_alone)
 
     def keep_saving(self) -> None:
         """Lets ``save_pretrained`` write at each machine, and not only at rank 0."""
@@ -113,35 +76,38 @@ class Ranks:
         if self.world is not None and modeling is not None:
             _save_at_any_rank(modeling.PreTrainedModel)
 
-    def _call(
-        self, is_local: bool, original: Callable[..., object], /, *args: object, **kwargs: object
-    ) -> object:
-        if is_local:
-            view = View.read().disconnect()
-        else:
-            view = self.launched if self.world is dist.group.WORLD else self.launched.disconnect()
-        with PatchSet() as patches, view.applied():
-            patches.set(self, "_is_local", is_local)
-            if self.world is not None and not is_local:  # as for a callback of an evaluation
-                patches.set(self.world, "is_alone", False)
-            return original(*args, **kwargs)
+    def call_together(self, original: Callable[..., object], /, *args: object, **kwargs: object) -> object:
+        """Replaces a method that must reach all ranks, also if its caller works alone."""
+        assert self.world is not None
+        distributed_type = DistributedType.NO if self._has_ended else self._launched_type
+        with PatchSet() as patches:
+            patches.set(self.world, "is_alone", False)
+            with replace_state(distributed_type=distributed_type, num_processes=self.world.size()):
+                return original(*args, **kwargs)
+
+    @property
+    def _has_ended(self) -> bool:
+        return self.world is not dist.group.WORLD
 
     def _gather(self, original: Callable[[object], object], values: object) -> object:
         assert self.world is not None
         num_skipped = self.world.board.num_skipped
-        result = values if self._is_local else original(values)
+        result = original(values)
         return result if self.world.board.num_skipped == num_skipped else values
 
     def _combine(self, original: Callable[..., object], /, *args: object, **kwargs: object) -> object:
         """A call that only some ranks make returns the values of this rank, unless those are of a shard."""
         assert self.world is not None
-        if not self._is_local and self.world is not dist.group.WORLD and self.launched.num_processes > 1:
+        num_ranks = self._accelerator.num_processes
+        if self._has_ended and num_ranks > 1:
             raise ValueError(
                 f"attach: {original.__name__} needs the process group, which has ended; call it before "
                 "end_training()"
             )
+        if original.__name__ == "gather" and is_metric_of_trl():  # each would take a round trip
+            return repeat_rows(args[0], num_ranks)
         num_skipped = self.world.board.num_skipped
-        result = self._call(self._is_local, original, *args, **kwargs)
+        result = original(*args, **kwargs)
         if self.world.board.num_skipped == num_skipped:
             return result
         if self._accelerator.gradient_state.in_dataloader:
@@ -149,11 +115,17 @@ class Ranks:
                 f"attach: not all ranks call {original.__name__}, and a prepared loader has only this rank's "
                 "examples; evaluate at all ranks, or with a loader that is not prepared"
             )
-        return self._call(True, original, *args, **kwargs)
+        return call_alone(original, *args, **kwargs)
 
 
-def _call_alone(original: Callable[..., object], /, *args: object, **kwargs: object) -> object:
-    with View().applied():
+def hide_ranks() -> AbstractContextManager[None]:
+    """Returns a context in which Accelerate sees a single process, which keeps its index."""
+    return replace_state(distributed_type=DistributedType.NO, num_processes=1)
+
+
+def call_alone[Result](original: Callable[..., Result], /, *args: object, **kwargs: object) -> Result:
+    """Replaces a method that must see a single process."""
+    with hide_ranks():
         return original(*args, **kwargs)
 
 

@@ -2,6 +2,9 @@
 
 A step of the run begins when the trainer asks for its batches. The trainer takes the data for a stream of
 unknown length, and is told when an epoch has ended, since that depends on how many nodes have trained.
+
+In a `World` the trainer has the ranks of DDP, and gathers its logged loss through the store. It counts its
+tokens alone, since a gather would cost each step a round trip, and would count an absent machine.
 """
 
 from __future__ import annotations
@@ -24,23 +27,24 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 from dance.base.patching import PatchSet
 from dance.distributed.members import find_world
 from dance.integrations import report
+from dance.integrations.callbacks import add_to_training_log
 from dance.integrations.members import MainProcess
 from dance.integrations.patching import check_library
 from dance.integrations.sources import name_data
 from dance.integrations.synchronous import agreements, checkpoints
 from dance.integrations.synchronous.attachment import SynchronousAttachment
 from dance.integrations.synchronous.node import Node, Options
-from dance.integrations.synchronous.ranks import Ranks, View
+from dance.integrations.synchronous.ranks import Ranks, call_alone, hide_ranks
 from dance.integrations.transformers_members import keep_main_process, save_checkpoints_here
 
 _REQUIRED_ATTRIBUTES = (
+    "_load_rng_state",
     "_save_checkpoint",
+    "_track_num_input_tokens",
     "get_batch_samples",
     "get_resumed_dataloader",
     "set_initial_training_values",
 )
-# They would divide the data or scale the loss by the ranks, or wait for other machines while they save.
-_SINGLE_PROCESS_METHODS = ("train", "get_train_dataloader", "save_model", "_save_checkpoint")
 _Batches = tuple[list[Any], Any]  # and the number of their tokens, if the loss is divided by it
 
 
@@ -69,6 +73,11 @@ def _check_arguments(args: TrainingArguments, options: Options) -> None:
         raise ValueError(
             "attach: auto_find_batch_size=True would restart one node alone; set per_device_train_batch_size"
         )
+    if args.per_device_train_batch_size % (getattr(args, "num_generations", None) or 1):
+        raise ValueError(
+            "attach: with members a group of generations must lie within one batch, since the other ranks "
+            "may be away; make per_device_train_batch_size a multiple of num_generations"
+        )
     if options.save is not None:
         raise ValueError("attach: a Trainer saves by itself when too few nodes are left; leave save out")
 
@@ -84,50 +93,54 @@ class _TrainerAttachment(SynchronousAttachment):
         self._checkpoint: str | None = None
         self._is_in_step = False
         self._has_own_weights = False  # since the others have taken the last step without this node
+        self._has_jumped = False  # since the last step
+        self._decisions = _Decisions(trainer)
         self._tokens_before_step: int | None = None  # if the trainer counts them
         args = trainer.args
         self._shared_folder = Path(args.output_dir)
         node_folder = checkpoints.get_node_folder(args.output_dir, options.members.node)
         self.patches.set(args, "output_dir", str(node_folder))
-        self._callback = _Callback(self._start, self._end_step, self._share_best_model)
-        self.patches.insert(trainer.callback_handler, "callbacks", 0, self._callback)
+        if self._ranks.world is not None:  # first, since the trainer's own patches keep the methods they wrap
+            self._connect_ranks()
+        callback = _Callback(self._start, self._end_step, self._add_figures, self._share_best_model)
+        self.patches.insert(trainer.callback_handler, "callbacks", 0, callback)
         self.patches.after(trainer.callback_handler, "on_step_end", self._skip_own_weights)
         self.patches.wrap(trainer, "train", self._train)
         self.patches.wrap(trainer, "set_initial_training_values", self._plan_steps)
         self.patches.wrap(trainer, "get_resumed_dataloader", lambda _, loader, _num_batches: loader)
         self.patches.wrap(trainer, "get_batch_samples", self._get_batch_samples)
         self.patches.wrap(trainer, "_save_checkpoint", self._save_checkpoint)
-        self.patches.wrap(trainer, "log", self._log)
         self.patches.wrap(trainer.accelerator, "backward", self._backward)
         self._ranks.leave_ddp_out(self.patches)
         save_checkpoints_here(trainer, self.patches)
         keep_main_process(self.patches)
-        if self._ranks.world is not None:
-            self._connect_ranks()
         self._main_process = MainProcess(trainer.accelerator, options.members, self.patches)
 
     def _connect_ranks(self) -> None:
-        """The script and its callbacks reach all ranks, while the trainer computes as a single process."""
+        """Names the methods that work without the other ranks."""
         trainer = self._trainer
         self._ranks.connect(self.patches)
-        self._ranks.show(self.patches, trainer.accelerator, "wait_for_everyone")
-        for name in ("training_step", "_track_num_input_tokens"):
-            self._ranks.keep_local(self.patches, trainer, name)
-        self._ranks.show(self.patches, trainer.callback_handler, "call_event")
-        self._ranks.hide(self.patches, self._callback, "on_train_begin")
-        for name in _SINGLE_PROCESS_METHODS:
-            self._ranks.hide(self.patches, trainer, name)
-            self._ranks.hide(self.patches, Trainer, name)  # for a further Trainer
-        for name in ("evaluate", "predict"):
-            self.patches.wrap(Trainer, name, self._evaluate_whole)
-            self._ranks.keep_local(self.patches, Trainer, name)
-            self._ranks.show(self.patches, trainer, name)  # the loop of a subclass has the shards of DDP
+        # The run divides the whole loader and adds up the tokens, and each machine has its own checkpoints.
+        for name in ("get_train_dataloader", "_track_num_input_tokens", "_load_rng_state"):
+            self.patches.wrap(trainer, name, call_alone)
+        self.patches.wrap(Trainer, "save_model", call_alone)
+        self.patches.wrap(Trainer, "train", self._train_further_alone)
+        self.patches.wrap(Trainer, "evaluate", self._evaluate_whole)
+        self.patches.wrap(Trainer, "predict", self._evaluate_whole)
+        self.patches.wrap(trainer.callback_handler, "call_event", self._ranks.call_together)
+        self.patches.wrap(trainer.accelerator, "wait_for_everyone", self._ranks.call_together)
+
+    def _train_further_alone(
+        self, original: Callable[..., object], trainer: Trainer, *args: object, **kwargs: object
+    ) -> object:
+        with nullcontext() if trainer is self._trainer else hide_ranks():
+            return original(trainer, *args, **kwargs)
 
     def _evaluate_whole(
         self, original: Callable[..., object], trainer: Trainer, *args: object, **kwargs: object
     ) -> object:
         """Evaluates all examples at this rank, so that none is missing while a machine is away."""
-        with PatchSet() as patches, View().applied():
+        with PatchSet() as patches, hide_ranks():
             patches.set(self._ranks.world, "is_alone", True)  # or a sum would count them once for each rank
             # With persistent workers a trainer keeps its loaders, and those of the script are shards.
             patches.set(
@@ -183,7 +196,7 @@ class _TrainerAttachment(SynchronousAttachment):
         args = trainer.args
         node = Node(self._settings, trainer.model, [trainer.optimizer], args.gradient_accumulation_steps)
         self._adopt(node)
-        node.run.register(dance_scheduler=trainer.lr_scheduler, dance_trainer=_Decisions(trainer))
+        node.run.register(dance_scheduler=trainer.lr_scheduler, dance_trainer=self._decisions)
         if trainer.accelerator.scaler is not None:
             node.run.register(dance_scaler=trainer.accelerator.scaler)
         node.open_data(loader, args.seed if args.data_seed is None else args.data_seed)
@@ -209,11 +222,12 @@ class _TrainerAttachment(SynchronousAttachment):
         batches = send_to_device(node.read_batches(), device)
         if trainer.args.include_num_input_tokens_seen not in ("no", False):
             self._tell_tokens(batches)
-        batches, num_tokens = original(iter(batches), num_batches, device)
+        batches, num_tokens = call_alone(original, iter(batches), num_batches, device)
         if num_tokens is not None and trainer.args.average_tokens_across_devices:
             # Each node divides its loss by its own tokens, so the weighted mean is that over all tokens.
             num_tokens = torch.as_tensor(num_tokens).clamp(min=1)
             node.run.weight = float(num_tokens.max())
+            num_tokens = num_tokens * trainer.accelerator.num_processes  # it multiplies its loss by that
         return batches, num_tokens
 
     def _tell_tokens(self, batches: list[Any]) -> None:
@@ -236,13 +250,16 @@ class _TrainerAttachment(SynchronousAttachment):
         return self._is_in_step
 
     def _follow_run(self) -> None:
-        """Sets the trainer to the step of the run. Its mean losses count only the steps taken here."""
+        """Sets the trainer to the step of the run. After a jump its sum of losses begins with the others'."""
         trainer = self._trainer
         node = self._started_node
-        missed_steps = node.run.step - trainer.state.global_step
-        trainer.state.global_step += missed_steps
-        trainer._globalstep_last_logged += missed_steps
-        trainer._initial_global_step += missed_steps
+        if node.run.step != trainer.state.global_step:
+            logged_step = min(self._decisions.logged_step, node.run.step)
+            trainer.state.global_step = node.run.step
+            trainer._initial_global_step += logged_step - trainer._globalstep_last_logged
+            trainer._globalstep_last_logged = logged_step
+            trainer._tr_loss.zero_()
+            self._has_jumped = True
         if node.epoch is None:
             trainer.state.epoch = node.run.step / trainer.state.max_steps  # as for any stream
         else:
@@ -252,6 +269,9 @@ class _TrainerAttachment(SynchronousAttachment):
         """Ends the step before the trainer decides whether to log, evaluate, save or stop."""
         node = self._started_node
         epoch = int(node.epoch or 0)
+        if self._has_jumped:  # this step's loss stands in for the missed ones, in the mean over the ranks
+            self._trainer._tr_loss *= self._trainer.state.global_step - self._trainer._globalstep_last_logged
+            self._has_jumped = False
         if self._tokens_before_step is not None:
             self._trainer.state.num_input_tokens_seen = self._tokens_before_step + node.worker.total_tokens
         node.run.end_step()
@@ -268,15 +288,9 @@ class _TrainerAttachment(SynchronousAttachment):
             self._trainer.control.should_evaluate = False
             self._trainer.control.should_save = False
 
-    def _log(
-        self, original: Callable[..., None], logs: dict[str, object], *args: object, **kwargs: object
-    ) -> None:
-        """Adds the statistics of the run to the logs of training, but not to those of evaluations."""
-        if self._node is not None and ("loss" in logs or "train_loss" in logs):
-            trackers = self._trainer.args.report_to or ()
-            takes_texts = all(tracker in report.TEXT_TRACKERS for tracker in trackers)
-            logs = logs | self._node.make_log_entries(texts=takes_texts)
-        original(logs, *args, **kwargs)
+    def _add_figures(self, logs: dict[str, object]) -> None:
+        if self._node is not None:
+            add_to_training_log(self._trainer, logs, self._node.make_log_entries)
 
     # ------------------------------------------------------------------------------------------- checkpoints
 
@@ -314,15 +328,18 @@ class _TrainerAttachment(SynchronousAttachment):
     def _save_checkpoint(self, original: Callable[..., None], model: object, trial: object) -> None:
         trainer = self._trainer
         folder = Path(trainer.args.output_dir, f"{PREFIX_CHECKPOINT_DIR}-{trainer.state.global_step}")
+        # A machine may save without the others, so this stands in for the trainer's sum over the ranks.
+        trainer.state.total_flos += trainer.accelerator.num_processes * trainer.current_flos
+        trainer.current_flos = 0
         if not self._settings.members.machine.is_delegate:
             return
         if self._node is None or trainer.args.save_only_model:
-            original(model, trial)
+            call_alone(original, model, trial)
             return
         (folder / TRAINER_STATE_NAME).unlink(missing_ok=True)
         folder.mkdir(parents=True, exist_ok=True)
         self._node.write_checkpoint(folder)
-        original(model, trial)
+        call_alone(original, model, trial)
         self._node.record_checkpoint()
 
     def _share_best_model(self) -> None:
@@ -340,10 +357,15 @@ class _Callback(TrainerCallback):  # type: ignore[misc]
     """Reports the events of the trainer that the adapter needs, before all other callbacks."""
 
     def __init__(
-        self, start: Callable[[Iterable[Any]], None], end_step: Callable[[], None], end: Callable[[], None]
+        self,
+        start: Callable[[Iterable[Any]], None],
+        end_step: Callable[[], None],
+        log: Callable[[dict[str, object]], None],
+        end: Callable[[], None],
     ) -> None:
         self._start = start
         self._end_step = end_step
+        self._log = log
         self._end = end
 
     def on_train_begin(self, *_: object, train_dataloader: Iterable[Any], **_objects: object) -> None:
@@ -352,14 +374,22 @@ class _Callback(TrainerCallback):  # type: ignore[misc]
     def on_step_end(self, *_: object, **_objects: object) -> None:
         self._end_step()
 
+    def on_log(self, *_: object, logs: dict[str, object], **_objects: object) -> None:
+        self._log(logs)
+
     def on_train_end(self, *_: object, **_objects: object) -> None:
         self._end()
 
 
 class _Decisions:
-    """What a trainer remembers of its evaluations. A returning node needs it to stop with the others."""
+    """What a trainer remembers of its evaluations. A returning node needs it to stop with the others.
+
+    Attributes:
+        logged_step: The last at which the giver of this state has logged its loss.
+    """
 
     def __init__(self, trainer: Trainer) -> None:
+        self.logged_step = 0
         self._trainer = trainer
 
     def _list_callbacks(self) -> dict[str, ExportableState]:
@@ -371,6 +401,7 @@ class _Decisions:
         callbacks = self._list_callbacks()
         return {
             "best_metric": None if state.best_metric is None else float(state.best_metric),
+            "logged_step": self._trainer._globalstep_last_logged,
             "best_global_step": state.best_global_step,
             "num_input_tokens_seen": state.num_input_tokens_seen,
             "callbacks": {name: each.state().get("attributes", {}) for name, each in callbacks.items()},
@@ -378,6 +409,7 @@ class _Decisions:
 
     def load_state_dict(self, decisions: Mapping[str, Any]) -> None:
         state = self._trainer.state
+        self.logged_step = decisions["logged_step"]
         if state.best_global_step != decisions["best_global_step"]:
             state.best_model_checkpoint = None
         state.num_input_tokens_seen = decisions["num_input_tokens_seen"]
