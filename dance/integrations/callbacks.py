@@ -40,7 +40,6 @@ class DanceCallback(TrainerCallback):  # type: ignore[misc]
         self._trainer = trainer
         self._run = run
         self._is_steered = False  # whether code of the program may stop, evaluate or save at some ranks
-        self._has_log_reader = False  # whether code of the program gets the logged loss
         self._extra_batches: Iterator[object] | None = None
         self._agreed_actions: set[str] = set()  # those after this step that all ranks are known to take
 
@@ -72,26 +71,10 @@ class DanceCallback(TrainerCallback):  # type: ignore[misc]
 
     def _inspect_callbacks(self) -> None:
         """Finds out whether any rank has code of the program that may act on its loss or its clock."""
-        events = ["on_log"] if _is_program_code(type(self._trainer).log) else []
-        for callback in self._trainer.callback_handler.callbacks:
-            for event in _STEERING_EVENTS:
-                handler = getattr(callback, event, None)
-                if _is_program_code(handler):
-                    events.append(event)
-        events_by_rank = self._run.gather(events)
-        self._is_steered = any(events_by_rank)
-        self._has_log_reader = any("on_log" in rank_events for rank_events in events_by_rank)
-
-    def needs_mean_loss(self) -> bool:
-        """Returns whether the loss that is logged after this step must be the mean over all ranks."""
-        trainer = self._trainer
-        if not self._is_steered:
-            return False
-        logs_by_steps = trainer.args.logging_strategy == "steps"
-        interval = trainer.state.logging_steps
-        is_frequent = logs_by_steps and interval < self._run.states[0].every
-        # Other callbacks may read the log's history.
-        return self._has_log_reader or not is_frequent
+        callbacks = self._trainer.callback_handler.callbacks
+        handlers = [getattr(callback, event, None) for callback in callbacks for event in _STEERING_EVENTS]
+        has_program_code = any(map(_is_program_code, [type(self._trainer).log, *handlers]))
+        self._is_steered = any(self._run.gather(has_program_code))
 
     def _end_step(self) -> None:
         """Tells the run of the trainer's step, and trains on while its message is late."""

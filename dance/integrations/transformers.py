@@ -223,7 +223,7 @@ def _evaluate_together(trainer: Trainer, run: Run, callback: DanceCallback) -> N
 
 
 def _log_own_loss(trainer: Trainer, run: Run, callback: DanceCallback) -> None:
-    """Lets each rank log its own loss, unless the program may decide by it.
+    """Lets each rank log its own loss.
 
     The trainer gathers the loss if the property ``parallel_mode`` of its arguments says that there are
     several ranks. So the arguments have another class until the loss is known.
@@ -244,7 +244,7 @@ def _log_own_loss(trainer: Trainer, run: Run, callback: DanceCallback) -> None:
             trainer.control.should_log and trainer.state.global_step > trainer._globalstep_last_logged
         )
         with class_swap:
-            if is_loss_due and not callback.needs_mean_loss():
+            if is_loss_due:
                 class_swap.set_class(trainer.args, undistributed_class)
             original(*args, **kwargs)
 

@@ -266,10 +266,10 @@ def read_losses(rank: int) -> Any:
     return losses, scheduler.scheduler.best
 
 
-def test_callbacks_and_prepared_schedulers_get_the_mean_loss() -> None:
+def test_callbacks_get_the_loss_of_their_rank_and_prepared_schedulers_the_mean() -> None:
     first, second = at_ranks(read_losses)
-    assert first.found == second.found
-    assert first.found[1] == 0.5
+    assert first.found[0] != second.found[0]
+    assert first.found[1] == second.found[1] == 0.5
 
 
 def loop_with(rank: int, habit: str) -> Any:
