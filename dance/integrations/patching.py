@@ -19,7 +19,7 @@ TESTED = {
     "lightning": "2.6",
     "pytorch_lightning": "2.6",
     "transformers": "5.27",
-    "trl": "1.20",
+    "trl": "1.21",
 }
 ANY_PROGRAM = (
     "to compress its collectives, call dance.integrations.compress_all() instead, or start it with "
