@@ -44,6 +44,7 @@ Terms:
   refused and changes nothing.
 - A parameter is *trained* if it is averaged, and otherwise *frozen*. It is *touched* if a step may have
   changed it since it was last sent.
+- A message *flushes* if it sends the residuals in full, as `LocalSGD.sync` does with a ``sync_codec``.
 - With ``low_memory`` there are no residuals; encoding errors are *folded* into the rank's own weights.
 - In an *emergency*, after an exception or a signal, the peers may be at other steps or gone.
 - ``start`` in the code means the shared weights.

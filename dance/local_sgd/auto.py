@@ -53,7 +53,6 @@ def make_tuner(shared: SharedModel, codecs: Sequence[Codec], delay: int | None, 
         delay,
         limits,
         time.time,
-        copied_s=None,  # the first broadcast was not timed, so the first message measures the link
         speed_of=speed_of,
         sent=bytes_sent,
     )
@@ -108,7 +107,7 @@ class TunedRounds(Rounds):
             return super().send(part, buffers=buffers, delay=delay, codec=codec)
         group, group_state = get_group_and_state(self.shared.placement.whole_group())
         world = group.size()
-        row = self.tuner.make_row([self._sample_change(part)]).to(group_state.device)
+        row = self.tuner.make_row(self._sample_change(part)).to(group_state.device)
         rows = row.new_empty(world, len(row))
         gather_work = dd.all_gather_into_tensor(rows, row, group, async_op=True, hierarchical=False)
         assert gather_work is not None
@@ -116,7 +115,7 @@ class TunedRounds(Rounds):
         message.works = [gather_work, *message.works]
         message.rows = rows
         message.rows_step = self.tuner.steps
-        message.bytes_sent += gather_nbytes(0, world)  # only the overhead; the work counts the rows
+        message.cost.bytes_sent += gather_nbytes(0, world)  # only the overhead; the work counts the rows
         return message
 
     def _sample_change(self, part: Spans) -> torch.Tensor:
@@ -126,9 +125,9 @@ class TunedRounds(Rounds):
         spans = shared.select_fitting(shared.to_shard_spans(part))
         start = sample(shared.start.pieces(spans), SKETCH_NUMEL)
         weights = sample(view_spans(shared.model.weights(), spans), SKETCH_NUMEL)
-        return (start - weights).nan_to_num(0.0, 0.0, 0.0)
+        return (start - weights).nan_to_num(0.0, 0.0, 0.0).cpu()
 
-    def on_applied(self, message: Message, *, has_usual_codec: bool) -> None:
+    def on_applied(self, message: Message) -> None:
         """Measures a completed message, and switches to the best choice when the round allows it."""
         placement = self.shared.placement
         rows = message.rows
@@ -138,11 +137,11 @@ class TunedRounds(Rounds):
                 rows = average_sketches_by_site(rows, levels.sites)
             self.tuner.merge_rows(rows, message.rows_step, is_sharded=placement.sharded)
         # A message in another codec is not timed; the tuner only counts its bytes.
-        numel = count_elements(message.spans) if has_usual_codec else 0
+        numel = count_elements(message.update.spans) if message.flush_codec is None else 0
         if not placement.sharded:
             numel = math.ceil(numel * placement.sent_fraction())
         codec = to_codec(self.shared.options.codec)
-        self.tuner.measure_message(codec, numel, message, placement.link().read())
+        self.tuner.measure_message(codec, numel, message.cost, placement.link().read())
         # Finish the round so that all parts are sent equally often, unless the new interval is far shorter.
         is_far_shorter = _FAR_SHORTER * self.tuner.choice.every <= self.schedule.every
         if is_far_shorter or not self._is_between_parts(message):
@@ -151,8 +150,7 @@ class TunedRounds(Rounds):
     def _is_between_parts(self, message: Message) -> bool:
         """Returns whether ``message`` was delayed, and this round has sent some parts but not all."""
         schedule = self.schedule
-        was_delayed = message.update is not None and message.update.weights_copy is not None
-        if not was_delayed or not schedule.delay:
+        if not message.is_delayed or not schedule.delay:
             return False
         num_parts = len(self.parts(schedule.num_slots()))
         num_sent = schedule.steps_in_round * num_parts // schedule.every
@@ -224,12 +222,9 @@ class TunedRounds(Rounds):
 
     def catch_up(self, progress: Progress) -> None:
         """Continues from the `progress` of another node, including the last step that it has agreed on."""
-        tuner_state = progress["learning"]
-        self.tuner.load_state_dict(tuner_state)
-        self.tuner.last = tuner_state["last"]
-        self.tuner.limits_are_new = False
-        self._set_choice(load_choice(tuner_state["used"]))
         super().catch_up(progress)
+        self.tuner.last = progress["learning"]["last"]
+        self.tuner.limits_are_new = False
 
     def on_regroup(self, world: int) -> None:
         """Tells the tuner the new number of ranks, after nodes have left or joined."""

@@ -104,7 +104,7 @@ class ExtraStepRounds(Rounds):
             return
         row_work = message.works[0]
         if not row_work.is_completed():
-            with message.waits.measure(self.shared.model.device):
+            with message.cost.waits.measure(self.shared.model.device):
                 self._guard.wait_until(row_work.is_completed)
 
     def is_late(self) -> bool:
@@ -212,7 +212,7 @@ class ExtraStepRounds(Rounds):
         assert self._rows is not None
         return [_Row(*numbers) for numbers in self._rows.tolist()]
 
-    def on_applied(self, message: Message, *, has_usual_codec: bool) -> None:
+    def on_applied(self, message: Message) -> None:
         """Sets this rank's weight in the next mean from the paces that came with ``message``."""
         if message.is_new:  # one that was restored from a snapshot has no rows
             weights = weigh_by_pace([row.pace for row in self._read_rows()])

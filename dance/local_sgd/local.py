@@ -542,7 +542,7 @@ class LocalSGD(HasRankState):
 
     def _state_group(self) -> dist.ProcessGroup | None:
         """Returns the group whose snapshots `full_state_dict` gathers."""
-        return self._rounds.shared.placement.snapshot_group()
+        return self._rounds.shared.placement.user_group
 
     def __getstate__(self) -> dict[str, Any]:
         """Returns the attributes of this object and of its parts in one dictionary."""

@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import hashlib
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 import torch
 
 import dance.distributed as dd
+from dance.codecs import Codec
 from dance.distributed.work import capture_exception
 from dance.errors import DanceError, NonFiniteError
 from dance.local_sgd.update import Update
-from dance.local_sgd.vectors import Spans, Vector
+from dance.local_sgd.vectors import Vector
 from dance.local_sgd.wait_timer import WaitTimer
 
 # Notes that end a call even if all ranks send them.
@@ -28,24 +29,20 @@ class NotesDifferError(DanceError):
 
 @dataclass(frozen=True)
 class Note:
-    """Describes the messages that a rank is about to send.
+    """Describes the message in which a rank is about to send ``update``. Its tuples are only hashed.
 
     Attributes:
-        kind: Everything that the message sizes depend on.
-        position: Other values that must be equal at all ranks; None if this rank is not ready to send.
-        is_finite: Returns whether the input is finite.
-        prepare_send_ahead: Prepares a message that leaves before the notes are compared. It returns
-            ``is_finite`` as a tensor, and a function that undoes the message if it is refused.
+        kind: Everything that the sizes of the packets depend on.
+        position: Everything that must be equal at all ranks; None if this rank is not ready to send.
     """
 
-    kind: object
-    position: object
-    is_finite: Callable[[], bool]
-    prepare_send_ahead: Callable[[], tuple[torch.Tensor, Callable[[], None]]]
+    update: Update
+    kind: tuple[object, ...]
+    position: tuple[object, ...] | None
 
     def to_number(self, *, check_finite: bool = True) -> int:
         """Returns the 64-bit value that the ranks compare; ``check_finite`` may wait for the GPU."""
-        if check_finite and not self.is_finite():
+        if check_finite and not self.update.is_finite():
             return NOT_FINITE
         if self.position is None:
             return NOT_READY
@@ -57,19 +54,11 @@ def compute_digest(value: object) -> int:
     return int.from_bytes(hashlib.sha256(repr(value).encode()).digest()[:7], "little")
 
 
-@dataclass
-class Message:
-    """Pseudo-gradients of ``spans`` of the parameters, and buffers, which ``works`` average.
+@dataclass(kw_only=True)
+class Cost:
+    """The figures of one message, which outlive its vectors.
 
     Attributes:
-        steps_left: Inner steps until it is applied.
-        buffers: Copies of the buffers that were sent; ``buffer_means`` receives their means.
-        frozen_names: Frozen parameters that changed, identically at all ranks unless the message is refused.
-        is_new: Whether this process has sent it; otherwise it comes from a snapshot.
-        ends_round: Whether this process has sent it as the last message of a round.
-        nonfinite_error: The error text, if weights were not finite; there are then no means.
-        is_refused: Whether the ranks' notes, which describe what they send, differed; no means then either.
-        rows: Measurements of all ranks after step ``rows_step``, for automatic choices.
         seconds: Duration of the call, of which ``wire_s`` were on the wire (None: not known).
         late_s: The part of it spent waiting for the others' notes, longest for that of ``late_rank``.
         work_s: Time of the arithmetic around the codec.
@@ -77,21 +66,8 @@ class Message:
         samples: The same few elements of the weights as sent, and of the start before and after the message.
     """
 
-    spans: Spans
-    update: Update | None = None
-    works: Sequence[dd.Work] = ()
-    steps_left: int = 0
-    buffers: dict[str, torch.Tensor] = field(default_factory=dict)
-    buffer_means: Vector | None = None
-    frozen_names: Sequence[str] = ()
-    is_new: bool = False
-    ends_round: bool = False
-    nonfinite_error: str = ""
-    is_refused: bool = False
     bytes_sent: int = 0
     raw_bytes: int = 0
-    rows: torch.Tensor | None = None
-    rows_step: int = 0
     seconds: float = 0.0
     wire_s: float | None = None
     late_s: float = 0.0
@@ -100,6 +76,43 @@ class Message:
     waits: WaitTimer = field(default_factory=WaitTimer)
     codec: str = ""
     samples: tuple[torch.Tensor, ...] = ()
+
+
+@dataclass(kw_only=True)
+class Message:
+    """The pseudo-gradients of an ``update``, and buffers, which ``works`` average.
+
+    Attributes:
+        steps_left: Inner steps until it is applied.
+        flush_codec: The codec that replaces the usual one, if it flushes.
+        buffers: Copies of the buffers that were sent; ``buffer_means`` receives their means.
+        frozen_names: Frozen parameters that changed, identically at all ranks unless the message is refused.
+        is_new: Whether this process has sent it; otherwise it comes from a snapshot.
+        ends_round: Whether this process has sent it as the last message of a round.
+        nonfinite_error: The error text, if weights were not finite; there are then no means.
+        is_refused: Whether the ranks' notes, which describe what they send, differed; no means then either.
+        rows: Measurements of all ranks after step ``rows_step``, for automatic choices.
+    """
+
+    update: Update
+    works: Sequence[dd.Work] = ()
+    steps_left: int = 0
+    flush_codec: Codec | None = None
+    buffers: dict[str, torch.Tensor] = field(default_factory=dict)
+    buffer_means: Vector | None = None
+    frozen_names: Sequence[str] = ()
+    is_new: bool = False
+    ends_round: bool = False
+    nonfinite_error: str = ""
+    is_refused: bool = False
+    rows: torch.Tensor | None = None
+    rows_step: int = 0
+    cost: Cost = field(default_factory=Cost)
+
+    @property
+    def is_delayed(self) -> bool:
+        """Whether the ranks train on while it is pending."""
+        return self.update.weights_copy is not None
 
     def arrives_within(self, timeout_s: float) -> bool:
         """Returns whether, after at most ``timeout_s``, `wait` would neither block nor raise."""
@@ -116,11 +129,9 @@ class Message:
         """Waits until the message has arrived, has failed or was refused."""
         if not self.works:
             return
-        assert self.update is not None
-        with self.waits.measure(self.update.start.values.device):
+        with self.cost.waits.measure(self.update.start.values.device):
             self._wait_for_works()
         self._read_stats()
-        self.work_s = sum(self.update.seconds)
         self.works = ()
 
     def _wait_for_works(self) -> None:
@@ -136,17 +147,18 @@ class Message:
 
     def _read_stats(self) -> None:
         """Adds up the bytes of the completed works, and takes the timings of the last one."""
+        cost = self.cost
         for work in self.works:
             stats = work.stats()
-            self.bytes_sent += stats.bytes_sent + stats.framing_bytes
+            cost.bytes_sent += stats.bytes_sent + stats.framing_bytes
             if not self.nonfinite_error and not self.is_refused:
-                self.raw_bytes += stats.raw_bytes
+                cost.raw_bytes += stats.raw_bytes
             # The last work sends the pseudo-gradients.
-            self.seconds = stats.seconds
-            self.wire_s = stats.wire_s
-            self.codec = stats.codec
-            self.late_s = stats.late_s
-            self.late_rank = stats.late_rank
+            cost.seconds = stats.seconds
+            cost.wire_s = stats.wire_s
+            cost.codec = stats.codec
+            cost.late_s = stats.late_s
+            cost.late_rank = stats.late_rank
 
 
 @dataclass(kw_only=True)
@@ -154,12 +166,12 @@ class Costs:
     """The cost of this process's messages since step ``first_step`` of the run, at the time ``began_s``.
 
     Attributes:
-        recent_messages: The latest messages, a round's worth, without their vectors.
+        recent_messages: The costs of the latest messages, a round's worth.
         last_slow_round: The latest round in which this rank was found to wait much of the time.
     """
 
     first_step: int
     began_s: float = field(default_factory=time.monotonic)
     waits: WaitTimer = field(default_factory=WaitTimer)
-    recent_messages: list[Message] = field(default_factory=list)
+    recent_messages: list[Cost] = field(default_factory=list)
     last_slow_round: int | None = None

@@ -9,7 +9,7 @@ from typing import TypedDict
 
 import torch
 
-from dance.local_sgd.message import Message
+from dance.local_sgd.message import Cost, Message
 from dance.local_sgd.model import Tensors
 from dance.local_sgd.shared_model import SharedModel
 from dance.local_sgd.vectors import Vector, clone_tensors, make_full_spans
@@ -48,18 +48,17 @@ def save_message(message: Message | None) -> MessageState | None:
         return None
     message.wait()
     update = message.update
-    assert update is not None
     sender_state: _SenderState = {
         "steps": message.steps_left,
         "failed": message.nonfinite_error,
         "refused": message.is_refused,
-        "bytes_sent": message.bytes_sent,
-        "raw_bytes": message.raw_bytes,
+        "bytes_sent": message.cost.bytes_sent,
+        "raw_bytes": message.cost.raw_bytes,
         "at": message.rows_step,
-        "seconds": message.seconds,
-        "wire_s": message.wire_s,
-        "work_s": message.work_s,
-        "spans": {name: list(span) for name, span in message.spans.items()},
+        "seconds": message.cost.seconds,
+        "wire_s": message.cost.wire_s,
+        "work_s": sum(update.seconds),
+        "spans": {name: list(span) for name, span in update.spans.items()},
         "infinite": update.has_infinities,
         "rows": None if message.rows is None else message.rows.clone(),
         "before": _save_vector(update.weights_copy),
@@ -82,29 +81,31 @@ def load_message(state: MessageState | None, shared: SharedModel) -> Message | N
     sender_state = state["sent"]
     device = shared.start.values.device
     spans = {name: (start, stop) for name, (start, stop) in sender_state["spans"].items()}
-    update = shared.make_update()
+    update = shared.make_update(spans)
     update.weights_copy = Vector.from_tensors(spans, sender_state["before"], device)
     update.means = Vector.from_tensors(spans, state["means"], device) if state["means"] else None
     update.has_infinities = sender_state["infinite"]
+    update.seconds = [sender_state["work_s"]]
     buffers = {name: buffer.to(device, copy=True) for name, buffer in sender_state["buffers"].items()}
     buffer_means = (
         Vector.from_tensors(make_full_spans(buffers), state["buffers"], device) if buffers else None
     )
     if shared.options.feedback is not None:
         shared.options.feedback.begin_step()  # opens the undo log of the residuals, as sending does
+    cost = Cost(
+        bytes_sent=sender_state["bytes_sent"],
+        raw_bytes=sender_state["raw_bytes"],
+        seconds=sender_state["seconds"],
+        wire_s=sender_state["wire_s"],
+    )
     return Message(
-        spans,
-        update,
+        update=update,
         steps_left=sender_state["steps"],
         buffers=buffers,
         buffer_means=buffer_means,
         nonfinite_error=sender_state["failed"],
         is_refused=sender_state["refused"],
-        bytes_sent=sender_state["bytes_sent"],
-        raw_bytes=sender_state["raw_bytes"],
         rows=sender_state["rows"],
         rows_step=sender_state["at"],
-        seconds=sender_state["seconds"],
-        wire_s=sender_state["wire_s"],
-        work_s=sender_state["work_s"],
+        cost=cost,
     )

@@ -31,14 +31,7 @@ from dance.distributed.groups.model_tensors import (
 )
 from dance.local_sgd.ignored import find_ignored
 from dance.local_sgd.probes import ProbeWatcher, read_probes, read_stamp
-from dance.local_sgd.vectors import (
-    SAMPLE_NUMEL,
-    is_encodable,
-    make_full_spans,
-    sample,
-    select_flagged,
-    view_spans,
-)
+from dance.local_sgd.vectors import is_encodable, select_flagged
 from dance.step_hooks import WeakHook
 
 Tensors = dict[str, torch.Tensor]
@@ -156,14 +149,10 @@ class TrackedModel:
         reals_per_element = 2 if self.trained[name].is_complex() else 1
         return reals_per_element * self._shapes[name].numel()
 
-    def weights(self) -> Tensors:
-        """Returns the trained parameters, without autograd."""
-        return {name: get_real_values(param) for name, param in self.trained.items()}
-
-    def sample(self) -> torch.Tensor:
-        """Returns a few thousand of the weights."""
-        weights = self.weights()
-        return sample(view_spans(weights, make_full_spans(weights)), SAMPLE_NUMEL)
+    def weights(self, names: Iterable[str] | None = None) -> Tensors:
+        """Returns the trained parameters ``names``, or all of them, without autograd."""
+        names = self.trained if names is None else names
+        return {name: get_real_values(self.trained[name]) for name in names}
 
     def inference_mode(self) -> torch.inference_mode:
         """Returns the mode in which the weights may be changed."""

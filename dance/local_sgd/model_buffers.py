@@ -25,7 +25,7 @@ def add_buffers(
     return EncodeBuffer(EXACT, message.buffer_means.values)
 
 
-def apply_buffer_means(message: Message, model: TrackedModel, *, is_delayed: bool) -> Tensors:
+def apply_buffer_means(message: Message, model: TrackedModel) -> Tensors:
     """Sets the model's buffers to their means, plus their change during a delay; returns the means."""
     if message.buffer_means is None:
         return {}
@@ -39,7 +39,7 @@ def apply_buffer_means(message: Message, model: TrackedModel, *, is_delayed: boo
         if buffer is None or buffer.shape != sent_buffer.shape:  # it was removed or resized meanwhile
             continue
         new_value = mean
-        if is_delayed:
+        if message.is_delayed:
             change = buffer.to(mean) - sent_buffer.float()
             new_value = change + mean
         with torch.inference_mode(buffer.is_inference()):

@@ -29,7 +29,7 @@ class Placement:
         group: The ranks that average this rank's tensors.
         sites: The sites, if there are any.
         sharded: Whether each rank of a site holds a shard of the model.
-        user_group: The caller's group, in which the script may run collectives of its own.
+        user_group: The caller's group: the script may use it too, and each of its ranks has a snapshot.
         all_on_gpus: Whether all ranks have said at the beginning that they encode on GPUs.
         raw_bytes: The bytes that the messages would have taken uncompressed.
         copied_nbytes: The part of ``bytes_sent`` that copied tensors from rank 0 at the beginning.
@@ -69,10 +69,6 @@ class Placement:
     def link(self) -> GroupLink:
         """Returns the link over which the messages arrive."""
         return GroupLink(self.whole_group())
-
-    def snapshot_group(self) -> dist.ProcessGroup | None:
-        """Returns the group whose ranks each have a part of the state."""
-        return self.user_group
 
     def num_senders(self) -> int:
         """Returns the number of sites, or else of ranks."""

@@ -146,7 +146,7 @@ def _make_report(shared: SharedModel, schedule: Schedule, survey: Survey) -> _Re
     current_names = {former_name: name for name, former_name in survey.former_names.items()}
     # These are the parameters that have changed, but still have the shape and the device of their start.
     fitting_spans = shared.select_fitting(shared.start.spans)
-    changed_spans = shared.select_changed(shared.make_update(), fitting_spans)
+    changed_spans = shared.select_changed(fitting_spans)
     suspects = shared.list_suspects(fitting_spans.keys() & current_names.keys())
     tensors = survey.parameters | model.averaged_buffers()
     loaded_names = model.loaded.keys() & current_names.keys()

@@ -255,7 +255,7 @@ class LocalReplica:
         else:
             if self._shared.num_applied > num_applied_before:
                 self._num_errors = 0
-                background_s = 0.0 if pending is None else pending.seconds
+                background_s = 0.0 if pending is None else pending.cost.seconds
                 message_s = max(time.monotonic() - start_s, background_s)
                 self.recovery.members.allow(_SILENCE_MESSAGES * message_s)
             return True
@@ -401,14 +401,10 @@ class LocalReplica:
         self._rounds.has_stepped = True
         tensors = self._model.tensors()
         with self._model.inference_mode():
-            if (
-                missed_message is not None
-                and missed_message.update is not None
-                and missed_message.update.weights_copy is not None
-            ):
+            if missed_message is not None and missed_message.is_delayed:
                 # The weights become the new start plus their change since they were copied for sending, which
                 # keeps the steps taken during the delay.
-                missed_message.update.rebase_weights(missed_message.spans)
+                missed_message.update.rebase_weights(missed_message.update.spans)
             else:
                 copy_tensors(self._model.weights(), self._shared.tensors)
             # Copy the finite elements of the donor's untrained tensors, and mark these as equal at all nodes.

@@ -8,7 +8,6 @@ the ranks compare their models (`realign`).
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import replace
 from typing import TypedDict
 
 import torch
@@ -74,12 +73,6 @@ class Rounds:
         self.after_round: Callable[[], None] | None = None
         self.costs = Costs(first_step=schedule.steps)
 
-    def connect(self) -> None:
-        """Lets a subclass make the groups that it needs; all ranks call it."""
-
-    def wait_for_senders(self) -> None:
-        """Lets a subclass watch over the wait until all ranks have begun the pending message."""
-
     def step(self) -> bool:
         """Counts an inner step, and sends and applies what is due; returns whether the round has ended."""
         schedule = self.schedule
@@ -102,27 +95,82 @@ class Rounds:
             self.warns_of_waiting = not check_waiting(schedule, self.shared.placement, self.costs)
         return True
 
+    def average(self, codec: Codec | None = None) -> None:
+        """Sends the whole model, with ``codec`` if one is given, waits for it and ends the round."""
+        self.receive()
+        with self.shared.model.inference_mode():
+            message = self.send(self.shared.spans(), buffers=True, codec=codec)
+        self._complete(message)
+        self.schedule.end_round()
+
+    def receive(self) -> None:
+        """Completes the pending message, if there is one."""
+        message = self.pending
+        if message is not None:
+            self.wait_for_senders()
+            self.pending = None
+            self._complete(message)
+
+    def _complete(self, message: Message) -> None:
+        """Waits for ``message`` and takes its outer step; if it is refused, the ranks realign instead."""
+        with self.shared.model.inference_mode():
+            self._apply(message)
+            if message.is_refused:
+                self.realign(message.flush_codec)
+            else:
+                self.on_applied(message)
+
+    def _send_part(self) -> None:
+        """Starts the delayed message of the slot that ends with this step, if one does."""
+        slot = self.schedule.find_due_slot()  # counted from 1
+        if slot == 0:
+            return
+        num_slots = self.schedule.num_slots()
+        sends_buffers = slot == num_slots
+        if slot > len(self.parts(num_slots)) and not sends_buffers:
+            return
+        self.receive()  # a message is still pending if every or delay was reduced
+        parts = self.parts(num_slots)  # receiving may have changed them
+        part = parts[slot - 1] if slot <= len(parts) else {}
+        with self.shared.model.inference_mode():
+            self.pending = self.send(part, buffers=sends_buffers, delay=self.schedule.delay)
+
+    def parts(self, slots: int) -> list[Spans]:
+        """Returns the parts of the model for a round of ``slots`` slots."""
+        # An outer optimizer that does not treat each element separately needs whole tensors.
+        may_split_tensors = self.shared.is_elementwise()
+        return self.schedule.parts(self.shared.spans(), slots, may_split_tensors=may_split_tensors)
+
     def sync(self) -> None:
         """Ends the round now, with a codec that leaves all ranks with the same model."""
         self._note_step()
         shared = self.shared
-        feedback = shared.options.feedback
-        codec = self._choose_sync_codec()
-        if codec is not None and feedback is not None:
+        options = shared.options
+        codec = options.sync_codec
+        if codec is None and options.folds_errors:
+            # With low_memory no residual keeps the error of this message, so it must be small.
+            codec = to_codec(options.codec if shared.is_exact() else "int8")
+        if codec is not None and options.feedback is not None:
             # This message also delivers the residuals of parameters that have not changed.
             self.receive()
-            shared.model.touched.update(name for name in shared.tensors if feedback.has_residual(name))
+            shared.model.touched.update(filter(options.feedback.has_residual, shared.tensors))
         self.average(codec)
 
-    def _choose_sync_codec(self) -> Codec | None:
-        """Returns the codec of `sync`; None if it sends an ordinary message."""
-        options = self.shared.options
-        if options.sync_codec is not None or not options.folds_errors:
-            return options.sync_codec
-        # With low_memory no residual keeps the error of this message, so it must be small.
-        if self.shared.is_exact():  # the usual messages are at least as precise as int8
-            return to_codec(options.codec)
-        return to_codec("int8")
+    def _apply(self, message: Message) -> None:
+        """Waits for ``message``, takes its outer step unless it is refused, and records what it has cost."""
+        self.shared.apply(message)
+        cost = message.cost
+        self.costs.waits.add(cost.waits)
+        if message.is_refused:
+            return
+        if cost.samples:  # an empty message has none
+            if cost.wire_s is None:  # NCCL has moved it, so the link's meters have not seen it
+                self.shared.placement.link().observe_call(cost.bytes_sent, cost.seconds - cost.work_s)
+            is_part = self.schedule.delay > 0 and message.update.spans != self.shared.start.spans
+            messages_per_round = self.schedule.num_slots() if is_part else 1
+            self.costs.recent_messages = [*self.costs.recent_messages, cost][-messages_per_round:]
+        if message.ends_round and self.after_round is not None:
+            self.after_round()
 
     def _note_step(self) -> None:
         """Records which parameters may have changed; the first call also starts the clock."""
@@ -146,89 +194,9 @@ class Rounds:
         elif self.schedule.round == self.schedule.steps_in_round == 0 and not model.loaded:
             model.is_replaced |= not shared.is_exact() and shared.is_far_from_start()
 
-    def average(self, codec: Codec | None = None) -> None:
-        """Sends the whole model, with ``codec`` if one is given, waits for it and ends the round."""
-        self.receive()
-        shared = self.shared
-        with shared.model.inference_mode():
-            message = self.send(shared.spans(), buffers=True, codec=codec)
-            self._apply(message)
-            if message.is_refused:
-                self.realign(codec)
-            else:
-                self.on_applied(message, has_usual_codec=codec is None)
-        shared.has_folded_errors = codec is None  # only ordinary messages fold their errors
-        self.schedule.end_round()
-
-    def _send_part(self) -> None:
-        """Starts the delayed message of the slot that ends with this step, if one does."""
-        slot = self.schedule.find_due_slot()  # counted from 1
-        if slot == 0:
-            return
-        num_slots = self.schedule.num_slots()
-        sends_buffers = slot == num_slots
-        if slot > len(self.parts(num_slots)) and not sends_buffers:
-            return
-        self.receive()  # a message is still pending if every or delay was reduced
-        parts = self.parts(num_slots)  # receiving may have changed them
-        part = parts[slot - 1] if slot <= len(parts) else {}
-        with self.shared.model.inference_mode():
-            self.pending = self.send(part, buffers=sends_buffers, delay=self.schedule.delay)
-        self.shared.has_folded_errors = True
-
-    def parts(self, slots: int) -> list[Spans]:
-        """Returns the parts of the model for a round of ``slots`` slots."""
-        # An outer optimizer that does not treat each element separately needs whole tensors.
-        may_split_tensors = self.shared.is_elementwise()
-        return self.schedule.parts(self.shared.spans(), slots, may_split_tensors=may_split_tensors)
-
-    def receive(self) -> None:
-        """Takes the outer step of the pending message, if there is one."""
-        message = self.pending
-        if message is None:
-            return
-        self.wait_for_senders()
-        self.pending = None
-        shared = self.shared
-        with shared.model.inference_mode():
-            self._apply(message)
-            if message.is_refused:
-                self.realign(codec=None)
-                return
-        if shared.has_skipped_step and shared.options.feedback is not None:
-            # The outer optimizer has skipped this message, so restore the residuals from before it.
-            shared.options.feedback.forget_step()
-        self.on_applied(message, has_usual_codec=True)
-
-    def _apply(self, message: Message) -> None:
-        """Waits for ``message``, takes its outer step, and records what it has cost."""
-        self.shared.apply(message)
-        self.costs.waits.add(message.waits)
-        if not message.is_refused and message.samples:  # an empty message has no samples
-            self._remember_message(message)
-        if message.ends_round and not message.is_refused and self.after_round is not None:
-            self.after_round()
-
-    def _remember_message(self, message: Message) -> None:
-        """Adds ``message`` to the link's meters, and to those of the latest round, for the statistics."""
-        if message.wire_s is None:  # NCCL has moved it
-            self.shared.placement.link().observe_call(message.bytes_sent, message.seconds - message.work_s)
-        summary = replace(message, update=None, buffers={}, buffer_means=None)
-        self.costs.recent_messages.append(summary)
-        is_part = self.schedule.delay > 0 and message.spans != self.shared.start.spans
-        messages_per_round = self.schedule.num_slots() if is_part else 1
-        self.costs.recent_messages = self.costs.recent_messages[-messages_per_round:]
-
     def send(self, part: Spans, *, buffers: bool, delay: int = 0, codec: Codec | None = None) -> Message:
-        """Starts to average ``part`` of the parameters, and with ``buffers`` the model's buffers too.
-
-        The mean is due after ``delay`` steps. A ``codec`` replaces the usual one, and sends the residuals in
-        full.
-        """
+        """Calls `SharedModel.send`; a subclass adds its own numbers to the message."""
         return self.shared.send(part, self.schedule, buffers=buffers, delay=delay, codec=codec)
-
-    def on_applied(self, message: Message, *, has_usual_codec: bool) -> None:
-        """Lets a subclass act on an applied ``message``, which may have had the codec of `sync`."""
 
     def realign(self, codec: Codec | None) -> None:
         """After a refused message, makes the ranks agree on the model and averages all of it."""
@@ -240,6 +208,15 @@ class Rounds:
                 "local_sgd: the ranks are about to send with different codecs; set codec, every and delay "
                 "alike at all ranks, and call step and sync at all of them"
             )
+
+    def connect(self) -> None:
+        """Lets a subclass make the groups that it needs; all ranks call it."""
+
+    def wait_for_senders(self) -> None:
+        """Lets a subclass watch over the wait until all ranks have begun the pending message."""
+
+    def on_applied(self, message: Message) -> None:
+        """Lets a subclass act on an applied ``message``."""
 
     def is_idle(self) -> bool:
         """Returns whether a round has just ended, and no message is pending."""
@@ -273,15 +250,13 @@ class Rounds:
         """Continues from the `progress` in a snapshot."""
         self.schedule.round = int(progress["round"])
         self.schedule.steps_in_round = int(progress["since"])
+        self.schedule.steps = int(progress["steps"])
 
     def catch_up(self, progress: Progress) -> None:
         """Continues from the `progress` of another rank in this run."""
-        schedule = self.schedule
-        schedule.round = progress["round"]
-        schedule.steps_in_round = progress["since"]
-        schedule.steps = progress["steps"]
-        if schedule.delay and schedule.is_over():
-            schedule.end_round()
+        self.resume(progress)
+        if self.schedule.delay and self.schedule.is_over():
+            self.schedule.end_round()
 
     def on_regroup(self, world: int) -> None:
         """Lets a subclass adapt to a new group of ``world`` ranks, after nodes have left or joined."""

@@ -114,9 +114,8 @@ class DeviceCall:
 
     def _send_ahead(self, note: Note, transport: Transport, routine: Routine) -> None:
         """Enqueues notes and message together; the notes are checked when the message is awaited."""
-        # ``undo`` reverts what the message changes, in case the notes turn out to forbid it.
-        is_finite, undo = note.prepare_send_ahead()
-        rows = self._gather_notes(note.to_number(check_finite=False), is_finite)
+        undo = note.update.back_up()  # in case the notes turn out to forbid the message
+        rows = self._gather_notes(note.to_number(check_finite=False), note.update.check_elements())
         self.execution.work.check = partial(_check_late, self.execution, self.check_notes, rows, undo)
         routine.advance()
         self.average(transport)

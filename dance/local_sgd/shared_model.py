@@ -1,13 +1,9 @@
-"""`SharedModel`: the weights that all ranks share. It sends a rank's update, and applies the mean of all.
-
-A message *flushes* if it sends the residuals in full, as `LocalSGD.sync` does with a ``sync_codec``.
-"""
+"""`SharedModel`: the weights that all ranks share. It sends a rank's update, and applies the mean of all."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 import torch
@@ -16,6 +12,7 @@ from dance.codecs import Codec, Uncompressed
 from dance.codecs.feedback import ErrorFeedback
 from dance.codecs.sparse import SPARSE
 from dance.distributed.engine.buffers import EXACT, EncodeBuffer
+from dance.distributed.engine.pieces import span_numel_for
 from dance.distributed.engine.residuals import Residual
 from dance.errors import NonFiniteError
 from dance.local_sgd.low_rank import make_low_rank_buffers
@@ -35,7 +32,7 @@ from dance.local_sgd.vectors import (
     copy_tensors,
     count_elements,
     make_full_spans,
-    sample_on_device,
+    sample,
     select_flagged,
     split_spans,
     view_spans,
@@ -139,7 +136,7 @@ class SharedModel:
 
     def select_fitting(self, spans: Spans) -> Spans:
         """Returns those of ``spans`` whose parameters still have the shape and the device of their start."""
-        weights = self.model.weights()
+        weights = self.model.weights(spans)
         fitting_spans = {}
         for name, span in spans.items():
             start = self.tensors[name]
@@ -147,14 +144,22 @@ class SharedModel:
                 fitting_spans[name] = span
         return fitting_spans
 
-    def select_changed(self, update: Update, spans: Spans) -> Spans:
+    def select_changed(self, spans: Spans) -> Spans:
         """Returns those of ``spans`` that an inner step may have changed, or that differ from the start."""
-        differs_by_name = {}
-        for name, span in spans.items():
-            if name not in self.model.touched:
-                differs_by_name[name] = update.differs_from_start({name: span})
-        changed_names = self.model.touched | select_flagged(differs_by_name)
+        touched = self.model.touched
+        differs = {name: self._differs({name: span}) for name, span in spans.items() if name not in touched}
+        changed_names = touched | select_flagged(differs)
         return {name: span for name, span in spans.items() if name in changed_names}
+
+    def _differs(self, spans: Spans) -> torch.Tensor:
+        """Returns whether any weight differs from its start, as a tensor."""
+        weights = view_spans(self.model.weights(spans), spans)
+        start = self.start.pieces(spans)
+        differs = self.start.values.new_zeros((), dtype=torch.bool)
+        for span in weights.spans(span_numel_for(differs.device)):
+            values = weights.gather(span)
+            differs |= (values != start.gather(span).to(values.dtype)).any()
+        return differs
 
     def is_elementwise(self) -> bool:
         """Returns whether the outer step may be taken span by span, without calling the optimizer."""
@@ -163,10 +168,14 @@ class SharedModel:
         has_known_step = type(outer) is OuterSGD and "step" not in vars(outer)
         return has_known_step and not has_hooks and len(outer.param_groups) == 1
 
-    def make_update(self) -> Update:
-        """Returns the vectors that a message reads and changes."""
+    def make_update(self, spans: Spans) -> Update:
+        """Returns the vectors that a message of ``spans`` reads and changes."""
         update = Update(
-            weights=self.model.weights(), start=self.start, feedback=self.options.feedback, factor=self.weight
+            spans=spans,
+            weights=self.model.weights(spans),
+            start=self.start,
+            feedback=self.options.feedback,
+            factor=self.weight,
         )
         outer = self.outer_optimizer
         if isinstance(outer, OuterSGD) and self.is_elementwise():
@@ -187,91 +196,41 @@ class SharedModel:
         survey = self.model.survey(buffers=buffers, may_lag=delay > 0)
         follows_receipt = delay < schedule.delay
         is_ready = self._is_ready(survey) and not self._has_new_masks(part, follows_receipt=follows_receipt)
-        flushes = codec is not None
-        update = self.make_update()
-        update.folds_errors = self.options.folds_errors and not flushes
-        spans: Spans = {}  # a rank that is not ready sends only its note, so that all refuse the message
-        if is_ready:
-            spans = self.select_changed(update, self.to_shard_spans(part))
-        self._prepare_update(update, spans, is_delayed=delay > 0)
-
+        # A rank that is not ready sends only its note, so that all refuse the message.
+        spans = self.select_changed(self.to_shard_spans(part)) if is_ready else {}
+        update = self._begin_update(spans, is_delayed=delay > 0)
+        update.folds_errors = self.options.folds_errors and codec is None
         message = Message(
-            spans,
-            update,
+            update=update,
             steps_left=delay,
+            flush_codec=codec,
             frozen_names=list(survey.changed_digests),
             is_new=True,
             ends_round=buffers,
         )
         if count_elements(spans):  # the statistics estimate from these how far the ranks drift apart
-            message.samples = (
-                sample_on_device(update.view_sent_weights(spans)),
-                sample_on_device(self.start.pieces(spans)),
-            )
+            message.cost.samples = (sample(update.view_sent_weights(spans)), sample(self.start.pieces(spans)))
+
         call = self._plan_call(part, codec)
         update.stream = call.stream  # the CUDA stream in which background threads compute
         encode_buffers: list[EncodeBuffer] = []
         for codec_spans, chosen_codec in self._divide_by_codec(spans, call):
-            encode_buffers += self._make_segments(
-                update, codec_spans, chosen_codec, call, schedule, flushes=flushes
-            )
+            encode_buffers += self._make_segments(message, codec_spans, chosen_codec, call, schedule)
         if is_ready and survey.buffers:
             encode_buffers.append(add_buffers(message, survey.buffers, self.model.device, call.device))
 
-        note = self._make_note(message, part, call, schedule, survey, flushes=flushes, is_ready=is_ready)
+        shapes = [(name, tuple(buffer.shape)) for name, buffer in message.buffers.items()]
+        layout = (spans, shapes, [str(chosen) for _, chosen in call.codecs], sorted(self.masked_names))
+        has_residuals = update.residuals is not None
+        kind = (layout, part, codec is None, self.options.low_rank, update.folds_errors, has_residuals)
+        position = (layout, schedule.position(), self.resume_point, survey.changed_digests)
+        note = Note(update, kind, position if is_ready else None)
+
         self.model.touched.difference_update(spans)
         numel = count_elements(spans) + count_elements(make_full_spans(message.buffers))
-        with message.waits.measure(self.model.device):
+        with message.cost.waits.measure(self.model.device):
             message.works = [call.start(encode_buffers, note, numel=numel, wait=not delay)]
         return message
-
-    def _make_note(
-        self,
-        message: Message,
-        part: Spans,
-        call: StreamedMean,
-        schedule: Schedule,
-        survey: Survey,
-        *,
-        flushes: bool,
-        is_ready: bool,
-    ) -> Note:
-        """Returns the note of ``message``. Its two tuples are only hashed, and never unpacked."""
-        update = message.update
-        assert update is not None
-        spans = message.spans
-        shapes = [(name, tuple(buffer.shape)) for name, buffer in message.buffers.items()]
-        codec_names = [str(codec) for _, codec in call.codecs]
-        has_residuals = update.residuals is not None
-        # Everything that the sizes of the packets depend on.
-        kind = (
-            part,
-            spans,
-            shapes,
-            codec_names,
-            sorted(self.masked_names),
-            flushes,
-            self.options.low_rank,
-            update.folds_errors,
-            has_residuals,
-        )
-        # Everything that must be equal at all ranks.
-        position = (
-            schedule.position(),
-            self.resume_point,
-            spans,
-            shapes,
-            survey.changed_digests,
-            sorted(self.masked_names),
-            codec_names,
-        )
-        return Note(
-            kind=kind,
-            position=position if is_ready else None,
-            is_finite=partial(update.is_finite, spans),
-            # This backs up what the message changes, if it is sent before the notes are compared.
-            prepare_send_ahead=partial(update.prepare_send_ahead, spans),
-        )
 
     def _is_ready(self, survey: Survey) -> bool:
         """Returns whether a message can be sent without first agreeing on the model.
@@ -312,13 +271,14 @@ class SharedModel:
             return True
         return bool(suspects and find_newly_pruned(self.model, suspects, self.tensors))
 
-    def _prepare_update(self, update: Update, spans: Spans, *, is_delayed: bool) -> None:
+    def _begin_update(self, spans: Spans, *, is_delayed: bool) -> Update:
         """Allocates the vectors that a message of ``spans`` needs, and begins a step of error feedback."""
+        update = self.make_update(spans)
         defers_outer_step = self.options.has_members or not self.is_elementwise()
         if defers_outer_step and spans:
             update.means = Vector.empty(spans, self.model.device)
         if is_delayed:
-            update.weights_copy = self._copy_weights(update, spans)
+            update.weights_copy = self._copy_weights(update)
         feedback = self.options.feedback
         if feedback is not None:
             if self.options.owns_feedback:
@@ -326,10 +286,11 @@ class SharedModel:
                 feedback.undo = defers_outer_step
             feedback.begin_step()
         self.has_unapplied = True
+        return update
 
-    def _copy_weights(self, update: Update, spans: Spans) -> Vector:
-        """Returns a copy of ``spans`` of the weights, in a buffer that all messages reuse."""
-        numel = count_elements(spans)
+    def _copy_weights(self, update: Update) -> Vector:
+        """Returns a copy of the weights that are sent, in a buffer that all messages reuse."""
+        numel = count_elements(update.spans)
         device = self.model.device
         if self._copy_buffer is not None:
             has_suitable_size = numel <= len(self._copy_buffer) <= 2 * numel + _COPY_SLACK_NUMEL
@@ -340,15 +301,14 @@ class SharedModel:
         values = self._copy_buffer[:numel]
         if numel:
             with update.computing():  # times the block, and selects its stream and inference mode
-                view_spans(update.weights, spans).copy_to(values)
-        return Vector(spans, values)
+                view_spans(update.weights, update.spans).copy_to(values)
+        return Vector(update.spans, values)
 
     def _plan_call(self, part: Spans, codec: Codec | None) -> StreamedMean:
         """Returns the all-reduce of ``part``, with its codecs chosen."""
         # A policy sees the sizes of the whole part: unlike the changed spans, these are equal at all ranks.
         sizes = {name: stop - start for name, (start, stop) in part.items()}
         return StreamedMean(
-            "local_sgd",
             sizes,
             self.options.codec if codec is None else codec,
             placement=self.placement,
@@ -374,21 +334,13 @@ class SharedModel:
                     yield masked_spans, refine(codec)
 
     def _make_segments(
-        self,
-        update: Update,
-        spans: Spans,
-        codec: Codec,
-        call: StreamedMean,
-        schedule: Schedule,
-        *,
-        flushes: bool,
+        self, message: Message, spans: Spans, codec: Codec, call: StreamedMean, schedule: Schedule
     ) -> list[EncodeBuffer]:
         """Returns the buffers in which the all-reduce ``call`` sends ``spans`` with ``codec``."""
+        update = message.update
+        flushes = message.flush_codec is not None
         uses_residuals = flushes or not isinstance(codec, Uncompressed)  # otherwise they are dropped
-        rate = 1.0
-        decay = 1.0
-        if not flushes:
-            rate, decay = self.choose_rate_and_decay(codec)
+        rate, decay = (1.0, 1.0) if flushes else self.choose_rate_and_decay(codec)
         step = schedule.steps_in_round
         feedback = self.options.feedback
         if feedback is not None:
@@ -458,10 +410,9 @@ class SharedModel:
 
     def is_far_from_start(self) -> bool:
         """Returns whether a sample of the weights has moved farther than one step of any optimizer would."""
-        start = self.start.sample()
-        weights = self.model.sample()
-        if start.shape != weights.shape:
-            return False
+        spans = self.select_fitting(self.start.spans)
+        start = sample(self.start.pieces(spans))
+        weights = sample(view_spans(self.model.weights(), spans))
         distance = (weights - start).norm()
         return bool(distance.isfinite() and distance > _MAX_STEP * start.norm() > 0.0)
 
@@ -472,18 +423,17 @@ class SharedModel:
             NonFiniteError: At all ranks, if any rank's weights were not finite.
         """
         update = message.update
-        spans = message.spans
-        assert update is not None
+        cost = message.cost
         try:
             message.wait()
         except BaseException:
-            self.model.touched.update(spans)  # they must be sent again
+            self.model.touched.update(update.spans)  # they must be sent again
             raise
         update.stream = None  # the rest belongs in the current stream, whichever thread applies it
-        self.placement.bytes_sent += message.bytes_sent
-        self.placement.raw_bytes += message.raw_bytes
+        self.placement.bytes_sent += cost.bytes_sent
+        self.placement.raw_bytes += cost.raw_bytes
         if message.nonfinite_error or message.is_refused:
-            self.model.touched.update(spans)
+            self.model.touched.update(update.spans)
             if message.nonfinite_error:
                 raise NonFiniteError(message.nonfinite_error)
             return
@@ -491,32 +441,32 @@ class SharedModel:
         self.has_skipped_step = False
         self.num_applied += 1
         self.has_unapplied = False
+        self.has_folded_errors = message.flush_codec is None
         if message.is_new:  # it is not from a snapshot, so its note has compared the resume point
             self.resume_point = None
-        if self.options.feedback is not None:
-            self.options.feedback.count_all(spans)  # advances `feedback.step` of each tensor that was sent
+        if update.feedback is not None:
+            update.feedback.count_all(update.spans)  # advances `feedback.step` of each tensor that was sent
         if update.means is not None:
             self._take_outer_step(update, update.means)
-        if message.samples:
-            message.samples += (sample_on_device(self.start.pieces(spans)),)
-        if self.model.is_replaced:  # the model no longer holds what was sent
-            return
-        self._update_model(message, update)
-        # `update.seconds` has the durations of all arithmetic around the codec.
-        message.work_s = max(message.work_s, sum(update.seconds))
+        if self.has_skipped_step and message.is_delayed and update.feedback is not None:
+            update.feedback.forget_step()  # restores the residuals from before the message
+        if cost.samples:
+            cost.samples += (sample(self.start.pieces(update.spans)),)
+        if not self.model.is_replaced:  # otherwise the model no longer holds what was sent
+            self._update_model(message)
+        cost.work_s = sum(update.seconds)
 
-    def _update_model(self, message: Message, update: Update) -> None:
+    def _update_model(self, message: Message) -> None:
         """Moves the model's buffers to their means and, after a delay, its weights to the new start."""
-        is_delayed = update.weights_copy is not None
-        if is_delayed:
+        if message.is_delayed:
             # Layers may have been replaced or resized since; the next message deals with those.
-            update.weights = self.model.weights()
+            spans = self.select_fitting(message.update.spans)
+            message.update.weights = self.model.weights(spans)
             # The weights keep what they have learned since they were sent.
-            spans = self.select_fitting(message.spans)
-            update.rebase_weights(spans, keeps_zeros=bool(self.list_suspects(spans)))
-        buffer_means = apply_buffer_means(message, self.model, is_delayed=is_delayed)
+            message.update.rebase_weights(spans, keeps_zeros=bool(self.list_suspects(spans)))
+        buffer_means = apply_buffer_means(message, self.model)
         # Frozen parameters may have changed during a delay, so the next message compares them again.
-        frozen_names = [] if is_delayed else message.frozen_names
+        frozen_names = [] if message.is_delayed else message.frozen_names
         self.model.record_agreement(frozen_names, buffer_means)
 
     def _take_outer_step(self, update: Update, means: Vector) -> None:

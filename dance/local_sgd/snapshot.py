@@ -73,13 +73,10 @@ def save(rounds: Rounds, *, with_message: bool = True) -> dict[str, Any]:
     feedback = shared.options.feedback
     # This comes first, because the message changes the start and the residuals until it has arrived.
     message = save_message(rounds.pending) if with_message else None
-    rank, world = rank_and_world(placement.snapshot_group())
+    rank, world = rank_and_world(placement.user_group)
     state: _Snapshot = {
         "version": VERSION,
         "message": message,
-        "round": schedule.round,
-        "since": schedule.steps_in_round,
-        "steps": schedule.steps,
         "landed": shared.num_applied,
         "trained": sorted(model.touched),
         "frozen": list(model.frozen),
@@ -115,7 +112,7 @@ def load(rounds: Rounds, state_dict: Mapping[str, Any]) -> None:
     shared = rounds.shared
     model = shared.model
     feedback = shared.options.feedback
-    rank, world = rank_and_world(shared.placement.snapshot_group())
+    rank, world = rank_and_world(shared.placement.user_group)
     # Look the parameters up again: ``load_state_dict(assign=True)`` may have replaced them.
     model.survey(buffers=False)
     state = _select_rank(state_dict, rank, world, rounds.schedule.every)
@@ -166,7 +163,7 @@ def _list_foreign_digests(state_dict: Mapping[str, Any], own_state: _Snapshot) -
 def load_if_outdated(rounds: Rounds, state_dict: Mapping[str, Any]) -> bool:
     """Loads only the residuals, and returns True, if the snapshot holds no message that the start lacks."""
     shared = rounds.shared
-    rank, world = rank_and_world(shared.placement.snapshot_group())
+    rank, world = rank_and_world(shared.placement.user_group)
     state = _select_rank(state_dict, rank, world, rounds.schedule.every)
     num_messages = state["landed"] + bool(state["message"])
     if shared.num_applied == 0 or num_messages > shared.num_applied:
@@ -211,7 +208,6 @@ def _load_counters(rounds: Rounds, state: _Snapshot) -> None:
     """Loads how far the run has come."""
     rounds.resume(state)
     schedule = rounds.schedule
-    schedule.steps = int(state["steps"])
     schedule.whole_tensors = state["whole_tensors"]
 
     shared = rounds.shared

@@ -14,7 +14,7 @@ import torch
 from dance.codecs import Codec
 from dance.distributed.groups.connections import estimate_path, link_stats
 from dance.distributed.groups.settings_check import describe_codec
-from dance.local_sgd.message import Costs, Message
+from dance.local_sgd.message import Cost, Costs
 from dance.local_sgd.placement import Placement
 from dance.local_sgd.schedule import Schedule
 from dance.local_sgd.shared_model import SharedModel
@@ -52,7 +52,7 @@ def collect_stats(schedule: Schedule, shared: SharedModel, costs: Costs) -> dict
     }
 
 
-def _estimate_link(messages: Sequence[Message], placement: Placement) -> dict[str, float | None]:
+def _estimate_link(messages: Sequence[Cost], placement: Placement) -> dict[str, float | None]:
     """Returns the kernel's figures of the link.
 
     The rate is that of the meters instead if the kernel has no figures, or only a lower bound for a link with
@@ -67,12 +67,12 @@ def _estimate_link(messages: Sequence[Message], placement: Placement) -> dict[st
     return link
 
 
-def get_wire_seconds(message: Message) -> float:
+def get_wire_seconds(message: Cost) -> float:
     """Returns how long the bytes of ``message`` were on their way; over NCCL, how long the call took."""
     return message.seconds if message.wire_s is None else message.wire_s
 
 
-def _estimate_drift(messages: Sequence[Message]) -> float | None:
+def _estimate_drift(messages: Sequence[Cost]) -> float | None:
     """Returns the distance of the sent weights from the new shared ones, over that from the old ones."""
     if not messages:
         return None

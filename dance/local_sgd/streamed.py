@@ -50,7 +50,6 @@ class StreamedMean:
     """One call; the constructor chooses the codecs, and `start` sends the buffers made for them.
 
     Args:
-        caller: The prefix of error messages.
         sizes: Elements by key.
         codec: A codec or a policy, as for `dance.distributed.all_reduce`.
         feedback: Only checked against the codecs; buffers bring their own residuals.
@@ -70,7 +69,6 @@ class StreamedMean:
 
     def __init__(
         self,
-        caller: str,
         sizes: Mapping[str, int],
         codec: CodecLike,
         *,
@@ -79,7 +77,6 @@ class StreamedMean:
         feedback: ErrorFeedback | None,
         two_hops: bool,
     ) -> None:
-        self._caller = caller
         self._model_device = device
         self._levels = placement.levels()  # the groups of the sites and lanes; None without sites
         self._is_sharded = placement.sharded
@@ -256,7 +253,7 @@ class StreamedMean:
         ranks = [str(rank) for rank, note in enumerate(notes) if note == NOT_FINITE]
         if ranks:
             raise NonFiniteError(
-                f"{self._caller}: a parameter of rank {', '.join(ranks)} is NaN or infinite, so no rank took "
+                f"local_sgd: a parameter of rank {', '.join(ranks)} is NaN or infinite, so no rank took "
                 "this outer step; load a checkpoint, or set that parameter to finite values"
             )
-        raise NotesDifferError(f"{self._caller}: the ranks were about to send different tensors")
+        raise NotesDifferError("local_sgd: the ranks were about to send different tensors")

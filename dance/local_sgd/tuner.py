@@ -12,7 +12,6 @@ import math
 import zlib
 from collections import deque
 from collections.abc import Callable, Sequence
-from functools import partial
 from statistics import fmean, median
 from typing import NamedTuple
 
@@ -23,10 +22,10 @@ from dance.bandwidth.reading import Reading
 from dance.bandwidth.units import mbps_of
 from dance.codecs import Codec
 from dance.codecs import codec as to_codec
-from dance.codecs.speed import CodecSpeed, CodecSpeeds
+from dance.codecs.speed import CodecSpeed
 from dance.local_sgd.choice import Situation, choose, message_nbytes, predict_message_s
 from dance.local_sgd.limits import Limits
-from dance.local_sgd.message import Message
+from dance.local_sgd.message import Cost
 from dance.local_sgd.migration import convert_tuner_state
 from dance.local_sgd.tuner_state import TunerState, load_choice, save_choice
 from dance.plan import plan
@@ -49,8 +48,6 @@ _MIN_COMMON_SHARE = 1e-3  # of the updates' squared norm; bounds the spread of u
 _MIN_BYTE_S = 1e-13  # keeps the rate of a link finite
 _UNKNOWN_BYTE_S = -1.0
 
-SpeedOf = Callable[[Codec], CodecSpeed]
-
 
 class _Measurements(NamedTuple):
     """The beginning of a row. The speeds of the codecs and the sketch follow."""
@@ -70,10 +67,9 @@ class _Measurements(NamedTuple):
 class Tuner:
     """Collects this rank's measurements, merges those of all ranks, and derives `choice` from them.
 
-    ``clock`` returns seconds since 1970. ``copied_s`` is the duration of the initial broadcast of the
-    parameters (None: the first message measures the link), and ``sent`` the bytes sent at startup.
-    ``speed_of`` returns a codec's time per element at this rank. Call `count_step` and `start_step_timer`
-    when a training step enters and leaves `LocalSGD`.
+    ``clock`` returns seconds since 1970, and ``speed_of`` a codec's time per element at this rank. ``sent``
+    are the bytes sent at startup. Call `count_step` and `start_step_timer` when a training step enters and
+    leaves `LocalSGD`.
     """
 
     # Defaults, also for pickles of earlier versions.
@@ -91,8 +87,7 @@ class Tuner:
         delay: int | None,
         limits: Limits,
         clock: Callable[[], float],
-        copied_s: float | None,
-        speed_of: SpeedOf | None = None,
+        speed_of: Callable[[Codec], CodecSpeed],
         sent: int = 0,
     ) -> None:
         self._sizes = tuple(sizes)
@@ -101,7 +96,7 @@ class Tuner:
         self._delay = delay
         self._limits = limits
         self._clock = clock
-        self._speed_of = speed_of or partial(CodecSpeeds().of, feedback=True)
+        self._speed_of = speed_of
         self.steps = 0
         self.sent = sent  # bytes
 
@@ -111,9 +106,7 @@ class Tuner:
         self._steps_s: deque[float] = deque(maxlen=_STEP_WINDOW)
         self._computed_s = 0.0  # sum over all steps
         self._row_at = (0, self._started_s)  # step and time of the latest row
-        copied_nbytes = plan("broadcast", "none", sum(sizes), world).bytes_sent
-        byte_s = _UNKNOWN_BYTE_S if copied_s is None else copied_s / max(1, copied_nbytes)
-        self._latest = (copied_nbytes, 0.0, byte_s)  # of the latest message: bytes per phase, call_s, byte_s
+        self._latest = (0, 0.0, _UNKNOWN_BYTE_S)  # of the latest message: bytes per phase, call_s, byte_s
 
         # Equal at all ranks; `_Measurements` explains the times.
         self._speeds: dict[Codec, CodecSpeed] = {}
@@ -172,8 +165,8 @@ class Tuner:
         """Returns whether ``rows`` are as long as those of `make_row`."""
         return rows.shape[1] == len(_Measurements._fields) + 2 * len(self._codecs) + _SKETCH_SIZE
 
-    def make_row(self, changes: Sequence[torch.Tensor]) -> torch.Tensor:
-        """Returns this rank's measurements, followed by a sketch of the ``changes`` that it sends."""
+    def make_row(self, changes: torch.Tensor) -> torch.Tensor:
+        """Returns this rank's measurements, followed by a sketch of ``changes``, a sample of its update."""
         now_s = self._clock()
         previous_step, previous_s = self._row_at
         self._row_at = (self.steps, now_s)
@@ -195,24 +188,24 @@ class Tuner:
         for codec in self._codecs:
             speed = self._speed_of(codec)
             numbers += [speed.encode_s, speed.decode_s]
-        return torch.cat([torch.tensor(numbers, dtype=torch.float32, device="cpu"), make_sketch(changes)])
+        return torch.cat([torch.tensor(numbers, dtype=torch.float32, device="cpu"), _make_sketch(changes)])
 
-    def measure_message(self, codec: Codec, numel: int, message: Message, link: Reading | None) -> None:
+    def measure_message(self, codec: Codec, numel: int, cost: Cost, link: Reading | None) -> None:
         """Notes the ``link`` after a message of ``numel`` elements, for the next row to report.
 
         What the message took beyond its coding and its bytes counts as latency, if that exceeds the link's.
         If the message had rows, call `merge_rows` first.
         """
-        self.sent += message.bytes_sent
+        self.sent += cost.bytes_sent
         traffic = plan("all_reduce", codec, numel, self._world, two_hops=True)
         if not traffic.bytes_sent or link is None:
             return
         speed = self._speeds.get(codec, CodecSpeed(encode_s=0.0, decode_s=0.0))
         coding_s = traffic.encoded * speed.encode_s + traffic.decoded * speed.decode_s
-        self._own_work_s = message.work_s / numel
+        self._own_work_s = cost.work_s / numel
         transfer_s = link.predict_transfer_s(traffic.bytes_sent)
-        wire_s = transfer_s if message.wire_s is None else message.wire_s
-        remaining_s = message.seconds - coding_s - message.work_s - wire_s
+        wire_s = transfer_s if cost.wire_s is None else cost.wire_s
+        remaining_s = cost.seconds - coding_s - cost.work_s - wire_s
         call_s = max(remaining_s, link.latency_s) / traffic.phases
         phase_nbytes = max(1, traffic.bytes_sent // traffic.phases)
         self._latest = (phase_nbytes, call_s, transfer_s / traffic.bytes_sent)
@@ -477,15 +470,12 @@ def average_sketches_by_site(rows: torch.Tensor, sites: Sequence[Sequence[int]])
     return rows
 
 
-def make_sketch(changes: Sequence[torch.Tensor]) -> torch.Tensor:
-    """Returns sums of the elements of ``changes`` with random signs, which are the same at all ranks."""
-    stride = max(1, sum(change.numel() for change in changes) // SKETCH_NUMEL)
-    samples = [change.detach().flatten()[::stride].float().cpu() for change in changes]
-    values = torch.cat(samples) if samples else torch.zeros(0, dtype=torch.float32, device="cpu")
+def _make_sketch(changes: torch.Tensor) -> torch.Tensor:
+    """Returns sums of the vector ``changes`` with random signs, which are the same at all ranks."""
     generator = torch.Generator().manual_seed(0)
-    bits = torch.randint(0, 2, values.shape, generator=generator, dtype=torch.int64, device="cpu")
+    bits = torch.randint(0, 2, changes.shape, generator=generator, dtype=torch.int64, device="cpu")
     signs = 2 * bits - 1
-    values *= signs
+    values = changes * signs
     return torch.stack([bucket.sum() for bucket in values.tensor_split(_SKETCH_SIZE)])
 
 

@@ -40,6 +40,7 @@ class Update:
     """The vectors that one message reads and changes.
 
     Attributes:
+        spans: The elements that are sent.
         weights: The rank's parameters.
         start: The weights that all ranks shared after the last outer step.
         weights_copy: With a delay, a copy of the weights as they were sent; training continues meanwhile.
@@ -52,6 +53,7 @@ class Update:
         seconds: Duration of each piece of this arithmetic.
     """
 
+    spans: Spans
     weights: Mapping[str, torch.Tensor]
     start: Vector
     weights_copy: Vector | None = None
@@ -107,59 +109,41 @@ class Update:
             return view_spans(self.weights, spans)
         return self.weights_copy.pieces(spans)
 
-    def differs_from_start(self, spans: Spans) -> torch.Tensor:
-        """Returns whether any weight differs from its start, as a tensor."""
-        weights = view_spans(self.weights, spans)
-        start = self.start.pieces(spans)
-        differs = self.start.values.new_zeros((), dtype=torch.bool)
-        for span in weights.spans(self.span_numel):
-            values = weights.gather(span)
-            differs |= (values != start.gather(span).to(values.dtype)).any()
-        return differs
-
-    def is_finite(self, spans: Spans) -> bool:
+    def is_finite(self) -> bool:
         """Returns whether all weights that are sent are finite, or infinite as they were at the start."""
         with self.computing():
-            sent_weights = self.view_sent_weights(spans)
-            if sent_weights.numel == 0:
+            sums = [tensor.sum() for tensor in self.view_sent_weights(self.spans).tensors]
+            if not sums or torch.stack(sums).isfinite().all():
                 return True
-            sums = torch.stack([tensor.sum() for tensor in sent_weights.tensors])
-            if sums.isfinite().all():
-                return True
-            return bool(self._check_elements(spans))  # a sum of finite weights may have overflowed
+            return bool(self.check_elements())  # a sum of finite weights may have overflowed
 
-    def _check_elements(self, spans: Spans) -> torch.Tensor:
+    def check_elements(self) -> torch.Tensor:
         """Returns `is_finite` as a tensor. From now on the arithmetic allows for infinite constants."""
         self.has_infinities = True
-        sent_weights = self.view_sent_weights(spans)
-        start = self.start.pieces(spans)
+        sent_weights = self.view_sent_weights(self.spans)
+        start = self.start.pieces(self.spans)
         is_finite = self.start.values.new_ones((), dtype=torch.bool)
         for span in sent_weights.spans(self.span_numel):
             weights = sent_weights.gather(span, torch.float32)
             is_finite &= (weights.isfinite() | (weights == start.gather(span))).all()
         return is_finite
 
-    def prepare_send_ahead(self, spans: Spans) -> tuple[torch.Tensor, Callable[[], None]]:
-        """Prepares a delayed message that is sent before the ranks know that it is valid.
-
-        Returns `is_finite` as a tensor, for which the host need not wait, and a function that reverts the
-        message.
-        """
-        tensors = []  # all that the message changes
+    def back_up(self) -> Callable[[], None]:
+        """Copies all that a delayed message changes, and returns a function that restores it."""
+        tensors = []
         for vector in (self.start, self.residuals, self.velocities):
             if vector is not None:
-                tensors += vector.pieces(spans).tensors
+                tensors += vector.pieces(self.spans).tensors
         if self.momenta:
-            tensors += view_spans(self.momenta, spans).tensors
+            tensors += view_spans(self.momenta, self.spans).tensors
         backups = [tensor.clone() for tensor in tensors]
 
         def undo() -> None:
-            """Restores the start, the residuals and the momenta from their backups."""
             with self.computing():
                 for tensor, backup in zip(tensors, backups, strict=True):
                     tensor.copy_(backup)
 
-        return self._check_elements(spans), undo
+        return undo
 
     def rebase_weights(self, spans: Spans, *, keeps_zeros: bool = False) -> None:
         """Sets the weights to the new start plus their change since they were sent.

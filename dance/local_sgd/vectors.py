@@ -15,7 +15,7 @@ from dance.plan import Span
 Spans = dict[str, Span]
 """Maps tensor names to ranges of their elements, in row-major order."""
 
-SAMPLE_NUMEL = 1 << 12  # size of a sample of the weights
+_SAMPLE_NUMEL = 1 << 12  # size of a sample of the weights
 
 
 def make_full_spans(tensors: Mapping[str, torch.Tensor]) -> Spans:
@@ -94,10 +94,6 @@ class Vector:
         parts = torch.split(self.values, [stop - start for start, stop in self.spans.values()])
         return dict(zip(self.spans, parts, strict=True))
 
-    def sample(self) -> torch.Tensor:
-        """Returns a few thousand evenly spread elements, in float32 on the CPU."""
-        return sample(self.pieces(self.spans), SAMPLE_NUMEL)
-
 
 def copy_tensors(targets: Mapping[str, torch.Tensor], sources: Mapping[str, torch.Tensor]) -> None:
     """Copies the tensors of ``sources`` to those of the same names in ``targets``."""
@@ -124,15 +120,10 @@ def select_flagged(flags: Mapping[str, torch.Tensor]) -> set[str]:
     return set(compress(flags, Download(values).wait().tolist()))
 
 
-def sample(pieces: Pieces, numel: int) -> torch.Tensor:
-    """Returns about ``numel`` evenly spread elements of ``pieces``, in float32 on the CPU."""
+def sample(pieces: Pieces, numel: int = _SAMPLE_NUMEL) -> torch.Tensor:
+    """Returns about ``numel`` evenly spread elements in float32, on their device; the host does not wait."""
     if pieces.numel == 0:
         return torch.zeros(0, dtype=torch.float32, device="cpu")
-    return sample_on_device(pieces, numel).cpu()
-
-
-def sample_on_device(pieces: Pieces, numel: int = SAMPLE_NUMEL) -> torch.Tensor:
-    """Returns the `sample` of ``pieces``, which are not empty, on their device; the host does not wait."""
     stride = max(1, pieces.numel // numel) | 1  # odd, so that it does not sample just a few columns
     samples = []
     offset = 0

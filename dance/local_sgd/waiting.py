@@ -18,7 +18,7 @@ from dance.base.site_names import get_site_names
 from dance.base.tcp.monitor import describe_loss
 from dance.base.tcp.system import remedy_for_loss
 from dance.distributed.groups.connections import estimate_path
-from dance.local_sgd.message import Costs, Message
+from dance.local_sgd.message import Cost, Costs
 from dance.local_sgd.placement import Placement
 from dance.local_sgd.schedule import Schedule
 from dance.local_sgd.stats import get_wire_seconds
@@ -52,7 +52,7 @@ def check_waiting(schedule: Schedule, placement: Placement, costs: Costs) -> boo
     return True
 
 
-def _advise(messages: Sequence[Message], placement: Placement) -> str:
+def _advise(messages: Sequence[Cost], placement: Placement) -> str:
     """Returns the largest part of the mean duration of ``messages``, and its remedy."""
     path = estimate_path(placement.whole_group())
     # TCP's congestion control BBR tolerates packet loss, so the advice is to turn it on.
@@ -95,7 +95,7 @@ def _advise(messages: Sequence[Message], placement: Placement) -> str:
     return f"{cause}, so raise every and delay by one factor, or pass every='auto' and codec='auto'"
 
 
-def _name_straggler(messages: Sequence[Message], placement: Placement) -> str:
+def _name_straggler(messages: Sequence[Cost], placement: Placement) -> str:
     """Returns the rank or site that was most often the last to begin a message, in words."""
     late_ranks = Counter(message.late_rank for message in messages if message.late_rank is not None)
     if not late_ranks:

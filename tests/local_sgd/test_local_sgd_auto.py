@@ -20,6 +20,7 @@ import dance.distributed as dd
 from dance.bandwidth import LinkEstimate
 from dance.bandwidth.reading import Reading
 from dance.codecs import codec as to_codec
+from dance.codecs.speed import CodecSpeeds
 from dance.local_sgd import LocalSGD
 from dance.local_sgd.choice import (
     CANDIDATES,
@@ -31,7 +32,7 @@ from dance.local_sgd.choice import (
     predict_wait_s,
 )
 from dance.local_sgd.limits import Limits
-from dance.local_sgd.message import Message
+from dance.local_sgd.message import Cost
 from dance.local_sgd.outer import averaging
 from dance.local_sgd.tuner import Tuner
 from dance.policy import Auto
@@ -266,27 +267,26 @@ def test_nothing_is_lost_when_the_interval_shrinks_with_a_message_on_its_way() -
 
 
 CODECS = tuple(map(to_codec, CANDIDATES))
+SPEED_OF = partial(CodecSpeeds().of, feedback=True)
 
 
 def choices_of(changes: torch.Tensor, rounds: int) -> Choice:
     """The choice after rounds in which each rank sent its row of ``changes``, which took 50 ms."""
     clock, sizes = Clock(), [changes.shape[1]]
-    ranks = [Tuner(sizes, len(changes), CODECS, None, Limits(), clock, 1e-3) for _ in changes]
+    ranks = [Tuner(sizes, len(changes), CODECS, None, Limits(), clock, SPEED_OF) for _ in changes]
     for step in range(rounds):
         for each in ranks:
             each.start_step_timer()
         clock.now_s += 0.1
         for each in ranks:
             each.count_step()
-        rows = torch.stack([each.make_row([change]) for each, change in zip(ranks, changes, strict=True)])
+        rows = torch.stack([each.make_row(change) for each, change in zip(ranks, changes, strict=True)])
         for each in ranks:
             each.merge_rows(rows, step)
             # The busiest rank has sent more than float32 can tell from what the others have.
             nbytes = (1 << 26) + (each is ranks[0])
             link = Reading(rate_mbps=10.0, latency_s=0.0)
-            each.measure_message(
-                each.choice.codec, sizes[0], Message((), seconds=0.05, bytes_sent=nbytes), link
-            )
+            each.measure_message(each.choice.codec, sizes[0], Cost(seconds=0.05, bytes_sent=nbytes), link)
     assert len({each.choice for each in ranks}) == 1
     assert pickle.loads(pickle.dumps(ranks[0])).choice == ranks[0].choice
     return ranks[0].choice
@@ -361,7 +361,7 @@ def test_what_cannot_be_chosen_from_is_refused() -> None:
         list_candidates(Auto())
     limits = Limits(steps=10, nbytes=1000.0)
     with pytest.raises(ValueError, match="at least 5,7"):
-        Tuner([10**5], 2, CODECS, None, limits, Clock(), 0.0)
+        Tuner([10**5], 2, CODECS, None, limits, Clock(), SPEED_OF)
 
 
 def test_limits_as_people_write_them() -> None:
