@@ -30,7 +30,7 @@ from dance.distributed.groups.model_tensors import (
     is_frozen,
 )
 from dance.local_sgd.ignored import find_ignored
-from dance.local_sgd.probes import ProbeWatcher, read_probes, read_stamp
+from dance.local_sgd.probes import read_probes, read_stamp
 from dance.local_sgd.vectors import is_encodable, select_flagged
 from dance.step_hooks import WeakHook
 
@@ -75,8 +75,6 @@ class TrackedModel:
     """
 
     # Defaults, also for pickles of earlier versions.
-    _probe_watcher: ProbeWatcher | None = None  # on a GPU, while the frozen parameters are as agreed
-    _has_moving_frozen = False  # whether a frozen parameter has ever changed
     _remove_hooks: Callable[[], object] | None = None
     is_replaced = False
 
@@ -110,8 +108,8 @@ class TrackedModel:
         return cls(source, tensors)
 
     def __getstate__(self) -> dict[str, object]:
-        """Leaves out the watchers, which a copy makes anew when it needs them."""
-        return {**vars(self), "_remove_hooks": None, "_probe_watcher": None}
+        """Leaves out the hooks, which a copy registers anew in its first step."""
+        return {**vars(self), "_remove_hooks": None}
 
     def track(self, trained: Tensors, frozen: Tensors) -> None:
         """Tracks these parameters from now on. Raises ValueError if they cannot be averaged."""
@@ -199,8 +197,6 @@ class TrackedModel:
         for name, probes in read_probes(params).items():
             param = params[name]
             self._marks[name] = (read_stamp(param), probes, digest(get_real_values(param)))
-        if params:
-            self._probe_watcher = None
         for name, buffer in buffers.items():
             self._buffers[name] = buffer.clone()
 
@@ -219,10 +215,10 @@ class TrackedModel:
             if name in self._buffers and self._buffers[name].shape == buffer.shape:
                 buffer.copy_(self._buffers[name])
 
-    def survey(self, *, buffers: bool, may_lag: bool = False) -> Survey:
+    def survey(self, *, buffers: bool, may_wait: bool = True) -> Survey:
         """Inspects the model's parameters and, if ``buffers`` is set, its buffers.
 
-        With ``may_lag`` the first write to the ``.data`` of a frozen CUDA tensor is found one call late.
+        Without ``may_wait``, a write to the ``.data`` of a frozen CUDA tensor is left to a later survey.
         """
         parameters = self._list_parameters()
         former_names = self._match_parameters(parameters)
@@ -235,7 +231,7 @@ class TrackedModel:
             parameters=parameters,
             former_names=former_names,
             fresh_names=fresh_names,
-            changed_digests=self._find_changed_frozen(set(former_names.values()), may_lag=may_lag),
+            changed_digests=self._find_changed_frozen(set(former_names.values()), may_wait=may_wait),
             buffers=self._find_changed_buffers() if buffers else {},
             is_settled=not fresh_names and has_all_tracked and is_on_device,
         )
@@ -290,25 +286,11 @@ class TrackedModel:
         """Returns whether a parameter that is tracked as frozen has required a gradient since then."""
         return name in self.frozen and (name in self._unfrozen or self.frozen[name].requires_grad)
 
-    def _find_changed_frozen(self, present_names: set[str], *, may_lag: bool) -> dict[str, int]:
+    def _find_changed_frozen(self, present_names: set[str], *, may_wait: bool) -> dict[str, int]:
         """Returns the digests of the frozen parameters among ``present_names`` that have changed."""
         params = {name: self.frozen[name] for name in self._marks if name in present_names}
-        # Only a GPU lags. Once a frozen parameter has changed, all ranks must notice further changes in the
-        # same message, so none may lag any more.
-        may_lag = may_lag and not self._has_moving_frozen
-        # The watcher compares the probes on the GPU, which saves copying them to the host.
-        if self._probe_watcher is not None and not self._probe_watcher.sees_change(params, may_lag=may_lag):
-            return {}
-        changed_digests = self._compare_with_marks(params)
-        self._probe_watcher = None
-        if changed_digests:
-            self._has_moving_frozen = True
-        elif self.device.type == "cuda":
-            self._probe_watcher = ProbeWatcher(params)
-        return changed_digests
-
-    def _compare_with_marks(self, params: Tensors) -> dict[str, int]:
-        """Returns the digests that differ from the agreed ones; computes only those that may differ."""
+        if self.device.type == "cuda" and not may_wait:  # the host would wait for the probes
+            params = {name: param for name, param in params.items() if self._has_new_stamp(name)}
         changed_digests = {}
         probes = read_probes(params)
         for name, param in params.items():
@@ -322,6 +304,10 @@ class TrackedModel:
             else:
                 changed_digests[name] = new_digest
         return changed_digests
+
+    def _has_new_stamp(self, name: str) -> bool:
+        agreed_stamp, _, _ = self._marks[name]
+        return read_stamp(self.frozen[name]) != agreed_stamp
 
     def _find_changed_buffers(self) -> Tensors:
         """Returns the averaged buffers that differ from the copies on which the ranks last agreed."""

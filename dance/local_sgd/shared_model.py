@@ -192,8 +192,7 @@ class SharedModel:
         With a ``delay`` the weights are copied and sent by the group's background thread. A ``codec``
         replaces the usual one for this message, which then includes the full residuals.
         """
-        # With `may_lag`, a write to a frozen CUDA parameter may be found one message late.
-        survey = self.model.survey(buffers=buffers, may_lag=delay > 0)
+        survey = self.model.survey(buffers=buffers, may_wait=not delay)
         follows_receipt = delay < schedule.delay
         is_ready = self._is_ready(survey) and not self._has_new_masks(part, follows_receipt=follows_receipt)
         # A rank that is not ready sends only its note, so that all refuse the message.

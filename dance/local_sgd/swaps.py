@@ -15,6 +15,7 @@ import torch
 
 from dance.distributed.groups.model_tensors import get_real_values
 from dance.local_sgd.model import Tensors, TrackedModel
+from dance.local_sgd.probes import read_stamp
 from dance.local_sgd.shards import check_optimizer
 from dance.step_hooks import observe_optimizers, stop_observing
 
@@ -185,8 +186,7 @@ class SwapWatcher:
             if name not in self._model.trained:
                 return None
             weight = get_real_values(self._model.trained[name])
-            version = 0 if weight.is_inference() else weight._version
-            stamp += weight.data_ptr() + version
+            stamp += read_stamp(weight)
             while weight.numel() and not weight.is_contiguous():
                 weight = weight[0]  # the first row must do, since flattening would copy all
             if weight.numel():

@@ -105,16 +105,19 @@ def test_ranks_with_and_without_a_gpu_get_the_bits_of_cpus(mixed_runs: Any, name
         assert mixed["residuals_on_gpu"] == has_residuals_on_gpu
 
 
-def _change_frozen_weight(rank: int, device: torch.device, steps_after: int, *, syncs: bool) -> list[float]:
-    """Sets a frozen weight to the rank, unseen by autograd; returns it after some more steps."""
+def _change_frozen_weight(
+    rank: int, device: torch.device, steps_after: int, *, is_hidden: bool
+) -> list[float]:
+    """Sets a frozen weight to the rank; returns it after some steps, and a sync if autograd saw nothing."""
     frozen = torch.nn.Parameter(torch.zeros(2, device=device), requires_grad=False)
     local = LocalSGD(torch.nn.ParameterList([torch.zeros(100, device=device), frozen]), every=1, delay=1)
     for _ in range(3):
         local.step()
-    frozen.data.fill_(rank)
+    values = frozen.data if is_hidden else frozen
+    values.fill_(rank)
     for _ in range(steps_after):
         local.step()
-    if syncs:
+    if is_hidden:
         local.sync()
     return frozen.cpu().tolist()
 
@@ -152,9 +155,10 @@ def _observe_two_ranks(rank: int, world: int) -> dict[str, Any]:
         "host_waits": counts.count_host_waits(nccl),
         "operations": [counts.estimate_operations(group) for group in (nccl, None)],
         "frozen": [
-            _change_frozen_weight(rank, GPU, 0, syncs=True),
-            _change_frozen_weight(rank, GPU, 3, syncs=False),
-            _change_frozen_weight(rank, mixed_device, 3, syncs=False),
+            _change_frozen_weight(rank, GPU, 0, is_hidden=True),
+            _change_frozen_weight(rank, mixed_device, 3, is_hidden=True),
+            _change_frozen_weight(rank, GPU, 3, is_hidden=False),
+            _change_frozen_weight(rank, mixed_device, 3, is_hidden=False),
         ],
         "wait_s": [_measure_wait(group, training_s=1e6, message_s=1e4) for group in (nccl, None)],
         "large": [_send_large_message(rank, device) for device in (GPU, mixed_device)],
@@ -184,8 +188,8 @@ def test_a_billion_parameters_take_few_operations(observed: Any) -> None:
     assert max(observed["operations"]) <= 400
 
 
-def test_a_write_to_the_data_of_a_frozen_weight_is_averaged(observed: Any) -> None:
-    assert observed["frozen"] == [[0.5, 0.5]] * 3
+def test_a_write_to_a_frozen_weight_is_averaged(observed: Any) -> None:
+    assert observed["frozen"] == [[0.5, 0.5]] * 4
 
 
 def test_waiting_counts_the_gpu_time_of_messages_and_not_that_of_training(observed: Any) -> None:
