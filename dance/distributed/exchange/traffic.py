@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import astuple, dataclass
 from functools import lru_cache
 from typing import Any
@@ -109,18 +109,3 @@ class Meters(dict[tuple[int, int], LinkMeter]):
         if (source, target) not in self:
             self[source, target] = LinkMeter(backlog=self._backlog)
         self[source, target].observe(num_bytes, seconds)
-
-    def state_dict(self, node: int) -> list[dict[str, Any]]:
-        """Returns the meters of the links to ``node``."""
-        return [
-            {"source": source, "target": target, "meter": meter.state_dict()}
-            for (source, target), meter in sorted(self.items(), key=lambda item: item[0])
-            if target == node
-        ]
-
-    def load_state_dict(self, state: Iterable[Mapping[str, Any]]) -> None:
-        """Loads the meters in ``state``; those of other links do not change."""
-        for entry in state:
-            meter = LinkMeter(backlog=self._backlog)
-            meter.load_state_dict(entry["meter"])
-            self[int(entry["source"]), int(entry["target"])] = meter
