@@ -23,23 +23,25 @@ SETTINGS: dict[str, Any] = {
     "evaluate_accuracy": "off",
     "checkpoint_every": 0,
 }
-_EQUIPPED = {"codec": "auto", "sectors": True}
+_EQUIPPED = {"codec": "auto", "sectors": True, "centring": 0.8}
 _PUBLISHED = {"codec": "none"}
 
 
-def _enter(label: str, rate: float, evaluate_at: list[int], settings: dict[str, Any]) -> Method:
+def _enter(
+    label: str, rates: tuple[float, float], evaluate_at: list[int], settings: dict[str, Any]
+) -> Method:
     algorithm = label.split()[0].lower()
-    rates = {"g_learning_rate": rate, "d_learning_rate": rate}
-    return Method(label, {"algorithm": algorithm, "evaluate_at": evaluate_at, **rates, **settings})
+    named_rates = dict(zip(("g_learning_rate", "d_learning_rate"), rates, strict=True))
+    return Method(label, {"algorithm": algorithm, "evaluate_at": evaluate_at, **named_rates, **settings})
 
 
-# Rates, periods and codecs are the best of simulated trials with other seeds. Since the sites' digits differ,
+# Rates, periods and codecs are the best of short trials with other seeds. Since the sites' digits differ,
 # gossip only harmed AC-GAN, and swaps MD-GAN. FL-GAN is evaluated right after its averages, which alone
-# change its hub's generator.
+# change its hub's generator. An evaluation costs each method over a second, so all have three.
 METHODS = (
-    _enter("AC-GAN", 0.01, [20, 45, 75, 110, 160, 230], {"codec": "auto", "acgan.sectors": True}),
-    _enter("MD-GAN", 0.01, [20, 45, 75], _EQUIPPED | {"mdgan.period": 0}),
-    _enter("FL-GAN", 0.02, [36, 96, 192, 360, 576], _EQUIPPED | {"flgan.period": 12, "codec": "eden:bits=1"}),
-    _enter("MD-GAN as published", 0.01, [6, 12, 20], _PUBLISHED | {"mdgan.period": 0}),
-    _enter("FL-GAN as published", 0.005, [40, 80, 120, 160], _PUBLISHED | {"flgan.period": 40}),
+    _enter("AC-GAN", (0.008, 0.008), [20, 55, 110], _EQUIPPED | {"acgan.sectors": True}),
+    _enter("MD-GAN", (0.025, 0.008), [10, 25, 50], _EQUIPPED | {"mdgan.period": 0}),
+    _enter("FL-GAN", (0.02, 0.008), [48, 144, 300], _EQUIPPED | {"flgan.period": 12, "codec": "eden:bits=1"}),
+    _enter("MD-GAN as published", (0.025, 0.008), [6, 12, 18], _PUBLISHED | {"mdgan.period": 0}),
+    _enter("FL-GAN as published", (0.005, 0.005), [40, 80, 120], _PUBLISHED | {"flgan.period": 40}),
 )
