@@ -32,14 +32,10 @@ class Gradients:
 
 @dataclass(frozen=True, kw_only=True)
 class _Plans:
-    """The plans of a message by parity, and the ``conditions`` for which they were made.
-
-    With ``has_spare_room`` they still deliver the larger debts of earlier conditions, and serve only once.
-    """
+    """The plans of a message by parity, and the ``conditions`` for which they were made."""
 
     conditions: object
     by_parity: list[Plan]
-    has_spare_room: bool
 
 
 class Planner:
@@ -48,6 +44,9 @@ class Planner:
     def __init__(self, states: Mapping[str, TileState]) -> None:
         self.states = dict(states)
         self._plans: dict[tuple[str, ...], _Plans] = {}  # by the names of a message's parameters
+        # The ranks of debts that have more room for one step, to deliver those of an earlier setting.
+        self._later_debt_ranks: dict[str, int] = {}
+        self._due_debt_ranks: dict[str, int] = {}  # the same, after that step
 
     def get_plan(
         self, buckets: Sequence[Gradients], *, density: float, step: int, world: int, wait: float = 1.0
@@ -58,18 +57,16 @@ class Planner:
         addresses = [residual.data_ptr() for bucket in buckets for residual in bucket.residuals]
         conditions = (density, wait, world, layout, addresses)
         plans = self._plans.get(names)
-        is_new = plans is None or plans.conditions != conditions
-        if plans is None or is_new or plans.has_spare_room:
+        if plans is None or plans.conditions != conditions:
             self._drop_plans(set(names))
             sources: Sources = {}
-            has_spare_room = False
             for number, bucket in enumerate(buckets):
-                has_spare_room |= self._prepare_states(bucket, density, wait, keeps_room=is_new)
+                self._prepare_states(bucket, density, wait)
                 sources |= self._describe_bucket(bucket, number, density, wait)
             residuals = [residual for bucket in buckets for residual in bucket.residuals]
             states = [self.states[name] for name in sources]
             by_parity = [Plan(sources, residuals, states, parity=parity, world=world) for parity in (0, 1)]
-            plans = _Plans(conditions=conditions, by_parity=by_parity, has_spare_room=has_spare_room)
+            plans = _Plans(conditions=conditions, by_parity=by_parity)
             self._plans[names] = plans
         return plans.by_parity[step % 2]
 
@@ -77,6 +74,24 @@ class Planner:
         for name in names:
             self.states[name].lifetimes = None
         self._drop_plans(names)
+
+    def end_spare_room(self, plan: Plan) -> None:
+        """Notes that ``plan`` has served. The next one frees the room, in the stream that has made it."""
+        names = self._later_debt_ranks.keys() & plan.names
+        if names:
+            self._due_debt_ranks |= {name: self._later_debt_ranks.pop(name) for name in names}
+            self._drop_plans(names)
+
+    def copy_states(self) -> dict[str, TileState]:
+        """Returns copies on the CPU, from which another planner makes the same plans."""
+        states = {name: state.copy_to(torch.device("cpu")) for name, state in self.states.items()}
+        for name, state in states.items():
+            self._free_spare_room(name, state)
+        return states
+
+    def _free_spare_room(self, name: str, state: TileState) -> None:
+        if name in self._due_debt_ranks:
+            state.set_debt_rank(min(state.debt_rank, self._due_debt_ranks[name]))
 
     def restart(self, plan: Plan) -> None:
         """Clears the residuals of a message, and all that its tiles have learned."""
@@ -98,9 +113,8 @@ class Planner:
             self.states[name].set_debt_rank(0)
         self._drop_plans(names)
 
-    def _prepare_states(self, bucket: Gradients, density: float, wait: float, *, keeps_room: bool) -> bool:
-        """Fits the states of a bucket's parameters; returns whether any has room for larger debts."""
-        has_spare_room = False
+    def _prepare_states(self, bucket: Gradients, density: float, wait: float) -> None:
+        """Fits the states of a bucket's parameters."""
         for name, shape, residual in zip(bucket.names, bucket.shapes, bucket.residuals, strict=True):
             tiling = _native.LowRankTiling(shape)
             if not tiling:
@@ -113,12 +127,14 @@ class Planner:
             self.states[name] = state
             rank = tiling.find_max_rank(bucket.budget.choose_density(shape, density))
             state.set_rank(rank)
+            self._free_spare_room(name, state)
+            self._due_debt_ranks.pop(name, None)
             late_rank = rank - _native.choose_prompt_rank(rank, wait)
-            if keeps_room and state.debt_rank > late_rank:
-                has_spare_room = True
+            if state.debt_rank > late_rank:
+                self._later_debt_ranks[name] = late_rank
             else:
+                self._later_debt_ranks.pop(name, None)
                 state.set_debt_rank(late_rank)
-        return has_spare_room
 
     def _describe_bucket(self, bucket: Gradients, number: int, density: float, wait: float) -> Sources:
         """Returns where the core finds the arrays of a bucket's parameters."""

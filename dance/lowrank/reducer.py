@@ -217,7 +217,7 @@ class Reducer:
             with suppress(RuntimeError, PeerError):  # the error that ended the step
                 self._transfers.popleft().work.wait()
         self._late.abandon(self.rate)
-        self._planner.drop_all_plans()  # one that serves only once must serve the repetition, too
+        self._planner.drop_all_plans()
         self._verdicts = []
         self.rate = Rate(self.rate.bits, self.rate.wait)
 
@@ -277,6 +277,7 @@ class Reducer:
             has_unused_matrix |= is_any_unused
             if fully_used:
                 self._planner.stop_reporting_rows({plan.names[index] for index in fully_used})
+            self._planner.end_spare_room(plan)
         if num_outliers > _MIN_OUTLIER_SHARE * num_tiles:
             self.num_outliers += 1
             _LOG.info(
@@ -310,7 +311,7 @@ class Reducer:
         """Returns copies of all state but the residuals, on the CPU."""
         self.read_last_step()
         self.settle()
-        tiles = {name: state.copy_to(_CPU).to_dict() for name, state in self._planner.states.items()}
+        tiles = {name: state.to_dict() for name, state in self._planner.copy_states().items()}
         snapshot: ReducerSnapshot = {"step": self._step, "bits": self.rate.bits, "tiles": tiles}
         if self.rate.wait != 1.0:
             snapshot["wait"] = self.rate.wait

@@ -70,6 +70,8 @@ class Ranks:
             for message, errors in zip(self.messages, self.lose * factors, strict=True):
                 message.late.factors.copy_((1 - self.lose) * factors.sum(0))
                 (settle_as_a_gpu if self.is_batched else settle)(message.late, errors)
+        for planner in self.planners:
+            planner.end_spare_room(plan)
         self.steps += 1
         torch.testing.assert_close(grads, grads[0].expand_as(grads), rtol=0, atol=0, equal_nan=True)
         return grads[0]
