@@ -16,7 +16,7 @@ Each machine is a node. Its ranks add up their gradients at its delegate, which 
 
 Terms:
 
-- A node's *source* is its dataset or stream. The nodes with the same source divide it.
+- A node's *data source* is its dataset or stream. The nodes with the same one divide it.
 - A *queue* is the part of an epoch that one node has yet to read.
 - A node's *appetite* is the number of examples that it reads in a step.
 """
