@@ -11,7 +11,7 @@ The modules:
     powersgd, powersgd_settings        PowerSGD; `orthonormal` has its Gram-Schmidt
     low_rank, all_ranks_norm           the messages of "lowrank", and the rounds of `AllSitesNorm`
     migration                          the pickles of earlier releases
-    masks                              the ranks' agreement on masked gradients
+    masks                              the exact mean of gradients that turn out to be masked
 """
 
 from dance.errors import needed_by

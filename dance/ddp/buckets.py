@@ -68,9 +68,15 @@ class Bucket:
         self.names = tuple(names)
         self.shapes = tuple(shapes)
         self.spans = tuple(spans)
+        self._spans_by_name = dict(zip(names, spans, strict=True))
         self._strides = {} if strides is None else strides
         self._parts: list[BucketPart[Any]] = []  # the latest result of `parts`
         self._settings: Sequence[object] = ()  # for which it was made
+
+    def get_view(self, name: str, buffer: torch.Tensor) -> torch.Tensor:
+        """Returns the flat gradient of a parameter in ``buffer``."""
+        start, stop = self._spans_by_name[name]
+        return buffer[start:stop]
 
     def order_by_shape(self, buffer: torch.Tensor) -> None:
         """Puts the elements of each gradient in ``buffer`` in the order of its shape.

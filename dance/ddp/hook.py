@@ -171,13 +171,11 @@ def compress_hook(state: CompressionState, bucket: GradBucket) -> Future[torch.T
         if description is None:
             future = _reduce_uncompressed(state.ddp_group, bucket)
         else:
-            if state.mask_vote.is_watching:
-                state.mask_vote.inspect(description, parameters, bucket.buffer(), state.ddp_group)
+            state.inspect(description, bucket.buffer())
             future = _reduce_bucket(state, description, bucket.buffer())
-            if state.mask_vote.is_watching:
-                state.mask_vote.add_reduction(future)
+            state.suspects.reductions.append(future)
         if bucket.is_last():
-            _finish_step(state)
+            _finish_step(state, device)
     if stall is not None and bucket.is_last():  # the backward pass waits for this future, which ends last
         future.add_done_callback(lambda _: stall.lap())
     elif stall is not None:
@@ -200,7 +198,7 @@ def _reduce_bucket(state: CompressionState, bucket: Bucket, buffer: torch.Tensor
     return run_after(futures, restore_order, result=buffer)
 
 
-def _finish_step(state: CompressionState) -> None:
+def _finish_step(state: CompressionState, device: torch.device) -> None:
     """Sends what has waited for the last bucket: held buckets, and PowerSGD's right factors."""
     batches = state.layout.regroup() if state.layout.holds_buckets else []
     futures = [future for batch in batches for future in reduce_batch(state, batch)]
@@ -211,7 +209,7 @@ def _finish_step(state: CompressionState) -> None:
         for future in futures:
             future.wait()
         state.layout.release(batches)
-    state.end_step()
+    state.end_step(device)
 
 
 def _describe_bucket(

@@ -26,7 +26,7 @@ from dance.ddp.algorithm import UNCOMPRESSED, Algorithm, check_algorithm, parse_
 from dance.ddp.all_ranks_norm import AllRanksNorm, BatchNormSetting
 from dance.ddp.buckets import Bucket
 from dance.ddp.layout import Layout
-from dance.ddp.masks import MaskVote
+from dance.ddp.masks import Suspects
 from dance.ddp.migration import convert_options, order_by_shape
 from dance.ddp.overlap import submit_bucket
 from dance.ddp.parameters import Rules, make_budget, named_parameters
@@ -52,10 +52,11 @@ class CompressionState(GroupMean):
     Each rank contributes gradient / world size, so the sum of all residuals is the outstanding update at any
     world size. A copy or pickle of a state is a snapshot that is not attached to a module.
 
-    Routine clipping and steps that a GradScaler skips need nothing. Loading other weights with
-    ``load_state_dict`` drops their residuals, unless you load this state too. After a rollback that writes to
-    the parameters directly, or loads a TorchScript module, call `forget_step`. A residual of 30 times the
-    usual size is dropped as a spike; after many gradients near zero, that also hits the first large ones.
+    Routine clipping, and a GradScaler's skipped steps and changes of scale, need nothing. Report any other
+    loss scale with `rescale`. Loading other weights with ``load_state_dict`` drops their residuals, unless
+    you load this state too. After a rollback that writes to the parameters directly, or loads a TorchScript
+    module, call `forget_step`. A residual of 30 times the usual size is dropped as a spike; after many
+    gradients near zero, that also hits the first large ones.
 
     If a script clears averaged gradients without an optimizer step, no part of them reaches a later step.
     After two discards within 32 passes, those parameters travel in "int8" until 32 passes have had none. To
@@ -64,7 +65,7 @@ class CompressionState(GroupMean):
 
     A coarse codec spreads its error over a whole tensor. So a gradient travels in "int8" without feedback if
     a hook zeroes some of its elements at all ranks, or if the forward pass masks weights that were zeroed
-    before the first step. A codec from ``rules`` is kept, and so is a dense one of 8 bits or more. HSDP
+    before the first step. A codec from ``rules`` is kept, and so is a dense one of 8 bits or more. FSDP2
     changes the codec of a whole sharded module, and a run with ``members`` that of a whole model. Under
     ``torch.nn.utils.prune`` the weight keeps its zeros, but the unused elements of ``weight_orig`` drift.
 
@@ -87,6 +88,8 @@ class CompressionState(GroupMean):
       under "lowrank". Freeze it, or give it the codec "none".
     - A resume is bit-exact only from the second step on. A rank that loads the state of another also gets its
       offsets of BatchNorm, and learns its own again.
+    - A GradScaler is found when it first steps. So if it skips the first step after a resume, the loaded
+      residuals miss that change of scale, unless you call `rescale`. Several scalers need that call, too.
 
     Args:
         codec: The codec, policy, "lowrank" or `PowerSGD` of parameters without a rule. It may be changed
@@ -109,6 +112,8 @@ class CompressionState(GroupMean):
         report: Print after some steps, and at the end, how long a step computes and waits, and how much the
             other machines add. `stats` then has these figures too.
     """
+
+    suspects: Suspects  # from `bind` on
 
     def __init__(
         self,
@@ -146,7 +151,6 @@ class CompressionState(GroupMean):
             )
         self.norms = AllRanksNorm(batch_norm)
         self.factors = LowRank(PowerSGD())
-        self.mask_vote = MaskVote()
         self.layout = Layout()
         self.buckets: dict[tuple[int, ...], Bucket] = {}  # by the ids of their parameters
         self.calls: list[Future[torch.Tensor]] = []  # of this step that change residuals
@@ -281,7 +285,7 @@ class CompressionState(GroupMean):
         self._device = next(ddp.parameters()).device
         self._names = {id(param): name for name, param in params.items()}
         self.norms.bind(ddp)
-        self.mask_vote.bind(ddp.process_group)
+        self.suspects = Suspects(ddp.process_group)
         self.follow(ddp.module, params)
         self.discards.hook_parameters()
         for pattern in self._rules.find_unused(params):
@@ -320,15 +324,27 @@ class CompressionState(GroupMean):
         self.world = world
         self._in_step = True
         self.norms.start_round(self.step, self.ddp_group, device)
-        self.begin_pass(has_gradients=_is_in_backward() and world > 1)
-        if world > 1 and self._codec != UNCOMPRESSED:
-            self.mask_vote.begin_pass(self.params.values(), self.masked, checks_weights=self.step == 0)
+        self.begin_pass(self.read_loss_scale(), has_gradients=_is_in_backward() and world > 1)
 
-    def end_step(self) -> None:
+    def inspect(self, bucket: Bucket, buffer: torch.Tensor) -> None:
+        """Looks for masks among the gradients in ``buffer``, before that is reduced."""
+        if self.world == 1:
+            return
+
+        def read_grad(name: str) -> torch.Tensor:
+            grad = self.params[name].grad
+            return bucket.get_view(name, buffer) if grad is None else grad
+
+        params = [(name, self.params[name]) for name in bucket.names if name not in self.masked]
+        if names := self.find_suspects(params, read_grad):
+            views = {name: bucket.get_view(name, buffer) for name in names}
+            self.suspects.add(bucket.names[0], views, self.ddp_group)
+
+    def end_step(self, device: torch.device) -> None:
         """Ends a step, after its last bucket."""
         if (work := self.norms.end_step()) is not None:
             self.count_bytes(work)
-        self.masked |= self.mask_vote.end_pass(self.ddp_group)
+        self.masked.update(self.suspects.end_pass(self.ddp_group, device))
         if _is_in_backward():
             _run_after_ddp(self._note_gradients)
         else:  # the rank waits in DDP's `join`
@@ -434,6 +450,7 @@ class CompressionState(GroupMean):
         if snapshot["policy"] is not None and hasattr(self._codec, "load_state_dict"):
             self._codec.load_state_dict(*snapshot["policy"])
         self.layout.expect(snapshot["layout"])
+        self.checked_names = set(chain.from_iterable(snapshot["layout"]))
         self.step = snapshot["step"]
         self.world = snapshot["world"]
         self._rank = snapshot["rank"]

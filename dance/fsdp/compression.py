@@ -21,8 +21,9 @@ from dance.fsdp.message import GradientMessage, find_gradient_messages
 from dance.fsdp.replicas import ReplicaGroup, get_replica_group
 from dance.fsdp.snapshot import Sharding
 from dance.gradients.group_mean import GroupMean
+from dance.gradients.vote import MaskVote
 from dance.lowrank.budget import Budget
-from dance.lowrank.precision import refine
+from dance.lowrank.precision import is_fine, refine
 from dance.lowrank.settings import LowRankCodec, is_low_rank
 
 # Results of attach, by id of the FSDP module. Each keeps its modules alive, so that no id is reused.
@@ -66,7 +67,8 @@ class Compression(GroupMean):
         self._sharding = Sharding(self.messages, self.replicas)
         self._gathers = Totals()
         self._reduced_keys: set[str] = set()  # of the messages of this backward pass, or the last
-        self._seen_keys: set[str] = set()  # of those whose weights were checked for zeros
+        first_message = self.messages[0]
+        self._vote = MaskVote(get_replica_group(first_message) or first_message.group)
         self._is_in_step = False  # of `low_rank`
         params = {name: param for message in self.messages for name, param in message.list_sharded().items()}
         if self.look_ahead is not None:
@@ -130,7 +132,7 @@ class Compression(GroupMean):
             self._reduced_keys.clear()
             self._finish_open_step()
             self.discards.check_gradients()  # autograd calls no hooks of sharded parameters
-            self.begin_pass()
+            self.begin_pass(self.read_loss_scale())
         self._reduced_keys.add(message.key)
         self.end_pass(message.names, self.bits)
         residual = self.residuals.residual(message.key)
@@ -145,34 +147,70 @@ class Compression(GroupMean):
         work = call(codec=codec, feedback=self.feedback, key=message.key, nonfinite="zero", **self.options())
         return CompressedWork(work, result, self.count)
 
+    def reduce_scatter(
+        self,
+        message: GradientMessage,
+        out: torch.Tensor,
+        grads: torch.Tensor,
+        group: dist.ProcessGroup,
+        op: Any,
+    ) -> dist.Work:
+        """Starts to reduce-scatter the ``grads`` of a message without replicas, compressed."""
+        self.check(message, grads.numel())
+        call = partial(dd.reduce_scatter_tensor, out, grads, op, group)
+        if not is_fine(self.codec) and self.masked.isdisjoint(message.names):
+            is_suspect = self._nominate(message, grads.chunk(message.world)[group.rank()], group)
+            work = self.reduce(message, call, out, self.codec)
+            if is_suspect:
+                work.wait()
+            if not self._find_new_mask(message, group, out.device):
+                return work
+        return self.reduce(message, call, out, refine(self.codec))
+
     def _sum_between_replicas(
         self, message: GradientMessage, shard: torch.Tensor, group: dist.ProcessGroup
     ) -> None:
         """All-reduces this rank's shard of a message in place, compressed."""
         self.check(message, shard.numel() * message.world)
-        may_be_pruned = message.key not in self._seen_keys and bool(message.list_pruned())
-        self._seen_keys.add(message.key)
-        has_new_mask = self.masked.isdisjoint(message.names) and message.has_script_hook()
-        if has_new_mask or may_be_pruned:
-            self.drop_residuals(message.names)
-        is_fine = has_new_mask or may_be_pruned or not self.fine_names.isdisjoint(message.names)
+        own_shard = shard.clone() if self._nominate(message, shard, group) else None
+        needs_fine = not self.fine_names.isdisjoint(message.names)
         stall = self.begin_stall(shard.device, is_first=len(self._reduced_keys) == 1)
         if isinstance(self.codec, LowRankCodec):
-            self._sum_low_rank(message, shard, group, is_fine=is_fine)
+            self._sum_low_rank(message, shard, group, needs_fine=needs_fine)
         else:
             self.low_rank.end_overlap()
-            self._sum_whole(message, shard, refine(self.codec) if is_fine else self.codec)
-        if has_new_mask or (may_be_pruned and message.list_pruned(shard)):
-            self.masked.update(message.names)
+            self._sum_whole(message, shard, refine(self.codec) if needs_fine else self.codec)
+        if self._find_new_mask(message, group, shard.device):
+            assert own_shard is not None
+            self._sum_whole(message, shard.copy_(own_shard), refine(self.codec))
         if stall is not None:
             stall.lap()
+
+    def _nominate(self, message: GradientMessage, row: torch.Tensor, group: dist.ProcessGroup) -> bool:
+        """Tells ``group`` if this rank's ``row`` of ``message`` has a suspect, and returns whether it has."""
+        if not self.masked.isdisjoint(message.names) or len(row) * message.world != message.numel:
+            return False
+        suspects = self.find_suspects(message.list_gathered(), partial(message.get_shard, row))
+        if suspects:
+            self._vote.nominate(message.key, [message.key], group)
+        return bool(suspects)
+
+    def _find_new_mask(
+        self, message: GradientMessage, group: dist.ProcessGroup, device: torch.device
+    ) -> bool:
+        """Returns whether all ranks suspect the message that has just been reduced. It must then go again."""
+        if not self._vote.conclude(group, device):
+            return False
+        self.masked.update(message.names)
+        self.drop_residuals(message.names)
+        return True
 
     def _sum_whole(self, message: GradientMessage, shard: torch.Tensor, codec: Any) -> None:
         self.low_rank.settle(message.names)  # in the last step they may have been sent as factors
         self.reduce(message, partial(self.replicas[message.key].start_sum, shard), shard, codec).wait()
 
     def _sum_low_rank(
-        self, message: GradientMessage, shard: torch.Tensor, group: dist.ProcessGroup, *, is_fine: bool
+        self, message: GradientMessage, shard: torch.Tensor, group: dist.ProcessGroup, *, needs_fine: bool
     ) -> None:
         """Sums at the present rate. A rank's shard of a parameter is a matrix of its own."""
         peers = self.make_peers(group, shard.device, _submit)
@@ -180,8 +218,8 @@ class Compression(GroupMean):
             self.choose_setting(self.codec, peers, shard.device)
         self._is_in_step = True
         plain_codec = self.low_rank.encoding.choose_plain_codec(shard.element_size())
-        if plain_codec is not None or is_fine or shard.nbytes < self.min_bytes:
-            self._sum_whole(message, shard, plain_codec or (refine(self.codec) if is_fine else "none"))
+        if plain_codec is not None or needs_fine or shard.nbytes < self.min_bytes:
+            self._sum_whole(message, shard, plain_codec or (refine(self.codec) if needs_fine else "none"))
         else:
             self.start_tiles(message.names, message.shard_shapes, shard, peers, weight=1.0, key=message.key)
             self.low_rank.wait()
@@ -252,7 +290,9 @@ class Compression(GroupMean):
         self.load(snapshot)
         for key, group in self.replicas.items():
             group.keep_foreign_rows(foreign_rows.get(key))
-        self._seen_keys = set()
+        self.checked_names = set(self.params) if "low_rank" in snapshot and self._has_replicas else set()
+        if not self._has_replicas:  # ranks that load the file of one would differ, so they vote again
+            self.masked = set()
         self._reduced_keys.clear()
         self._is_in_step = False
 

@@ -41,9 +41,9 @@ def attach(
 
     The optimizer updates exact shards (ZeRO++, Wang et al. 2023). Under bfloat16 mixed precision,
     ``gather_codec="lossless"`` is exact. Over NCCL, one NaN in the weights turns all weights that are
-    gathered with it into NaN. Without replicas, masked and discarded gradients keep your codec; "int8" suits
-    both. Under HSDP the rate of "lowrank" is chosen as if nothing overlapped. Save the sharded model and
-    optimizer as you do without dance.
+    gathered with it into NaN. Without replicas, discarded gradients keep your codec, and so do those whose
+    mask leaves some rank's shard whole; "int8" suits both. Under HSDP the rate of "lowrank" is chosen as if
+    nothing overlapped. Save the sharded model and optimizer as you do without dance.
 
     Args:
         module: The model.
@@ -166,11 +166,8 @@ class _ReduceScatter(_Collective):
             return compression.replicas[message.key].reduce_within_replica(
                 output_tensor, input_tensor, group, op, async_op
             )
-        compression.check(message, input_tensor.numel())
-        call = partial(dd.reduce_scatter_tensor, output_tensor, input_tensor, op, group)
-        return _wait_unless_async(
-            compression.reduce(message, call, output_tensor, compression.codec), async_op
-        )
+        work = compression.reduce_scatter(message, output_tensor, input_tensor, group, op)
+        return _wait_unless_async(work, async_op)
 
 
 class _AllGather(_Collective):

@@ -16,7 +16,6 @@ from typing import Any
 import torch
 
 from dance.codecs.feedback_snapshot import Place
-from dance.lowrank.masks import has_script_hook, is_pruned
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -63,26 +62,19 @@ class GradientMessage:
 
     def list_sharded(self) -> dict[str, torch.Tensor]:
         """Returns the parameters that optimizers update; a module may be holding gathered ones instead."""
-        return {name: each.sharded_param for name, each in zip(self.names, self.fsdp_params, strict=True)}
+        return {name: param.sharded_param for name, param in zip(self.names, self.fsdp_params, strict=True)}
 
-    def has_script_hook(self) -> bool:
-        """Returns whether the script has a hook on a gathered parameter, which acts before the reduction."""
-        gathered_params = [getattr(param, "_unsharded_param", None) for param in self.fsdp_params]
-        return any(param is not None and has_script_hook(param) for param in gathered_params)
+    def list_gathered(self) -> list[tuple[str, torch.Tensor]]:
+        """Returns the parameters of a pass that is under way. Their hooks act before the reduction."""
+        return [
+            (name, param._unsharded_param) for name, param in zip(self.names, self.fsdp_params, strict=True)
+        ]
 
-    def list_pruned(self, shards: torch.Tensor | None = None) -> list[str]:
-        """Returns the parameters with many zeros in this rank's weights, and in the gradients ``shards``."""
-        names = []
-        offset = 0
-        for param, fsdp_param, numel in zip(
-            self.parameters, self.fsdp_params, self._shard_numels, strict=True
-        ):
-            weights = fsdp_param.sharded_param.to_local()
-            grad = None if shards is None else shards[offset : offset + weights.numel()].to(weights.device)
-            if is_pruned(weights, grad):
-                names.append(param.name)
-            offset += numel
-        return names
+    def get_shard(self, row: torch.Tensor, name: str) -> torch.Tensor:
+        """Returns the flat shard of a parameter in this rank's ``row``, without padding."""
+        position = self.names.index(name)
+        numel = self.fsdp_params[position].sharded_size.numel()
+        return row.narrow(0, sum(self._shard_numels[:position]), numel)
 
     @cached_property
     def names(self) -> tuple[str, ...]:

@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from torch.amp.grad_scaler import GradScaler
 
 from dance.base import slurm
 from dance.base.snapshot import HasRankState
@@ -18,11 +19,13 @@ from dance.distributed.groups.connections import link_stats
 from dance.distributed.groups.meters import GroupLink
 from dance.distributed.groups.settings_check import check_same, common_seed, describe_codec
 from dance.distributed.work import Work
-from dance.gradients.mean import GradientMean
+from dance.gradients.mean import GradientMean, MeanSnapshot
+from dance.gradients.scalers import find_stepping_scaler, read_loss_scale
 from dance.lowrank.look_ahead import Length, Optimizers, make_look_ahead
 from dance.lowrank.peers import Peers, route_late_parts
 from dance.lowrank.settings import LowRankCodec, may_be_late
 from dance.pace.report import Pace, Team
+from dance.step_hooks import observe_optimizers, stop_observing
 
 
 class GroupMean(GradientMean, HasRankState):
@@ -53,6 +56,7 @@ class GroupMean(GradientMean, HasRankState):
         self.min_bytes = min_bytes
         self.seed = seed
         self.hierarchical = hierarchical
+        self._scalers: weakref.WeakSet[GradScaler] = weakref.WeakSet()  # that have stepped the model
         self._totals = Totals()
         self._projected_nbytes = 0  # what factors have saved before their collectives
         if report:
@@ -81,13 +85,30 @@ class GroupMean(GradientMean, HasRankState):
         self.seed = common_seed(self.seed, group, device)
 
     def follow(self, model: torch.nn.Module, params: Mapping[str, torch.Tensor]) -> None:
-        """Does `watch`, and starts the look-ahead."""
+        """Does `watch`, and starts the look-ahead and the search for a GradScaler."""
+        observe_optimizers(self)
         self.watch(model, params, () if self.look_ahead is None else self.look_ahead.optimizers)
         if self.look_ahead is not None:
             self.look_ahead.bind(params)
 
+    def notice_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
+        """Notes the GradScaler that steps the model. Until its first step, the residuals keep nothing."""
+        scaler = find_stepping_scaler()
+        if scaler is not None and scaler not in self._scalers and self.discards.list_names(optimizer):
+            self._scalers.add(scaler)
+            self.loss_scale = self.read_loss_scale()
+
+    def read_loss_scale(self) -> float | None:
+        return read_loss_scale(self._scalers)
+
+    def save(self) -> MeanSnapshot:
+        """Saves the residuals in the scale of the next pass, before which a new process finds no scaler."""
+        self.follow_loss_scale(self.read_loss_scale())
+        return super().save()
+
     def close(self) -> None:
         super().close()
+        stop_observing(self)
         self.pace.end()
 
     def make_peers(

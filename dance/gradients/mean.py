@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, TypedDict, cast
 
@@ -23,6 +24,8 @@ from dance.distributed.engine.call_stats import NonFiniteCalls
 from dance.lowrank.budget import Budget
 from dance.lowrank.discards import DiscardSnapshot, DiscardWatch
 from dance.lowrank.look_ahead import LookAhead, LookAheadSnapshot
+from dance.lowrank.masks import has_script_hook, is_pruned
+from dance.lowrank.moves import get_local_weights
 from dance.lowrank.outlook import Outlook
 from dance.lowrank.peers import Peers
 from dance.lowrank.planner import Gradients
@@ -70,7 +73,9 @@ class GradientMean:
     Attributes:
         params: By name.
         budget: By which "lowrank" divides its bits among the parameters.
+        loss_scale: That of the residuals, if it is known.
         masked: The parameters whose gradients the script masks. They keep no residual: masks may change.
+        checked_names: Those that are no longer searched for pruned weights.
         fine_names: Those that need a fine codec in this pass. The set is replaced only if it changes.
     """
 
@@ -90,12 +95,15 @@ class GradientMean:
         self.residuals = make_residuals(undo=undo)
         self.low_rank = Reducer()
         self.discards = DiscardWatch()
+        self.loss_scale: float | None = None
         self.masked: set[str] = set()
+        self.checked_names: set[str] = set()
         self.fine_names: set[str] = set()
         self.is_closed = False
         self._feedback = feedback
         self._rollback = RollbackWatch()
         self._nonfinite = NonFiniteCalls()  # of the last step, if they have changed residuals
+        self._last_checked: set[str] = set()  # the names that the last pass has added to `checked_names`
         self._has_begun = False
         self.codec = codec
 
@@ -163,14 +171,16 @@ class GradientMean:
         """False if the last pass was not finite, and has therefore left its residuals alone."""
         return self.low_rank.was_finite
 
-    def begin_pass(self, *, has_gradients: bool = True) -> None:
+    def begin_pass(self, loss_scale: float | None, *, has_gradients: bool = True) -> None:
         """Takes out of the residuals what the script has skipped, discarded, rolled back or masked.
 
         Args:
+            loss_scale: That of this pass, if it is known. The residuals are converted to it.
             has_gradients: False at a rank that only keeps the others company, as in DDP's ``join``.
         """
         self._has_begun = True
         self._review_last_step()
+        self._last_checked = set()
         replaced_names = self._rollback.begin_pass()
         self.drop_residuals(replaced_names)
         if replaced_names and self.leaves_residuals:
@@ -179,6 +189,7 @@ class GradientMean:
             self._follow_discards()
         self.low_rank.drop_late(self.masked - self.fine_names)
         self._clear_residuals(self.masked)
+        self.follow_loss_scale(loss_scale)
         if self.fine_names != (fine_names := self.masked | self.discards.habitual):
             self.fine_names = fine_names
         has_other_log = self.residuals.drops == self.residuals.undo  # as after a change to "lowrank"
@@ -187,6 +198,31 @@ class GradientMean:
         ):  # passes that accumulate are forgotten together
             self._begin_step()
         self.discards.last_names = set()
+
+    def find_suspects(
+        self, params: Iterable[tuple[str, Tensor]], read_grad: Callable[[str], Tensor]
+    ) -> list[str]:
+        """Returns the gradients with zeros after a hook, or in their first finite pass at pruned weights.
+
+        Args:
+            params: The names to look at, with the tensors whose hooks act on their gradients.
+            read_grad: Returns this rank's gradient for its own weights of a parameter.
+        """
+        if isinstance(self._codec, Uncompressed):
+            return []
+        suspects = []
+        for name, param in params:
+            if has_script_hook(param):
+                is_suspect = not read_grad(name).all()
+            elif name in self.checked_names:
+                continue
+            else:
+                is_suspect = is_pruned(get_local_weights(self.params[name]), read_grad(name))
+                self.checked_names.add(name)
+                self._last_checked.add(name)
+            if is_suspect:
+                suspects.append(name)
+        return suspects
 
     def end_pass(self, names: Collection[str], bits: float | None) -> None:
         """Notes that ``names`` have got their mean gradient, by "lowrank" if it has ``bits``."""
@@ -197,7 +233,10 @@ class GradientMean:
     def _review_last_step(self) -> None:
         """Undoes the last step if it had a gradient that was not finite: a GradScaler has skipped it."""
         self.low_rank.read_last_step()
-        if self._has_spoiled_residuals():
+        has_spoiled_residuals = self._has_spoiled_residuals()
+        if has_spoiled_residuals or not self.was_finite:
+            self.checked_names -= self._last_checked  # a mask turns infinity into NaN, and not into zero
+        if has_spoiled_residuals:
             self._restore(applied=0.0)
             self.discards.forget()
 
@@ -243,12 +282,26 @@ class GradientMean:
         for name in filter(self.residuals.has_residual, names):
             self.residuals.residual(name).zero_()
 
+    def follow_loss_scale(self, loss_scale: float | None) -> None:
+        """Converts the residuals, and the magnitudes that the codec expects, to the next gradients' scale."""
+        if loss_scale is not None and 0.0 < loss_scale < math.inf:
+            self.rescale(loss_scale / (self.loss_scale or loss_scale))
+            self.loss_scale = loss_scale
+
     def rescale(self, factor: float) -> None:
-        """Multiplies all residuals by ``factor``, for a loss scale that has changed (torch.amp)."""
-        if factor != 1.0:
-            self._review_last_step()
-            self.low_rank.rescale(factor)
-            self.residuals.rescale(factor)
+        """Multiplies all residuals by ``factor``, for a loss scale that has changed.
+
+        That of a GradScaler needs no such call, if it steps an optimizer of the model's own parameters. A
+        change that you report nevertheless counts only once.
+        """
+        if factor == 1.0:
+            return
+        self._review_last_step()
+        self.low_rank.rescale(factor)
+        self.residuals.rescale(factor)
+        self.discards.last_names = set()  # their pass cannot be undone now, so a discard drops all of it
+        if self.loss_scale is not None:
+            self.loss_scale *= factor
 
     # ----------------------------------------------------------------------------------------------- lowrank
 
@@ -339,6 +392,7 @@ class GradientMean:
             self.residuals.load_state_dict(snapshot["residuals"])
         self.discards.load_state_dict(*snapshot.get("discards", ()))
         self.masked = set(snapshot.get("masked", ()))
+        self._last_checked = set()
         self._nonfinite.clear()
         self.trust_residuals()
 
@@ -357,6 +411,7 @@ class GradientMean:
     def load(self, snapshot: MeanSnapshot) -> None:
         """Loads a result of `save`. Bases that it lacks start anew, which takes a few steps."""
         self.load_own(snapshot)
+        self.loss_scale = None  # the residuals have that of the next pass
         self.low_rank = Reducer(*snapshot.get("low_rank", ()))
         if self.look_ahead is not None:
             self.look_ahead.load_state_dict(*snapshot.get("look_ahead", ()))

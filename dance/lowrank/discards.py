@@ -99,7 +99,7 @@ class DiscardWatch:
         """Follows ``optimizer`` if it is new, and has parameters of this model."""
         if optimizer in self._optimizers or not hasattr(optimizer, "_optimizer_step_post_hooks"):
             return  # many wrappers do not initialize their base class; the inner optimizer is noticed
-        names = self._list_names(optimizer)
+        names = self.list_names(optimizer)
         if not names:
             return
         self._optimizers[optimizer] = None
@@ -107,13 +107,14 @@ class DiscardWatch:
         self._discarded |= self._ownerless & names
         self._ownerless -= names
 
-    def _list_names(self, optimizer: Optimizer) -> set[str]:
+    def list_names(self, optimizer: Optimizer) -> set[str]:
+        """Returns the model's parameters that ``optimizer`` has."""
         keys = [id(param) for group in optimizer.param_groups for param in group["params"]]
         return {self._names[key] for key in keys if key in self._names}
 
     def _after_step(self, optimizer: Optimizer, *_: object) -> None:
         if self.unstepped and not getattr(optimizer, "found_inf", False):  # a fused step then skips itself
-            self.unstepped -= self._list_names(optimizer)
+            self.unstepped -= self.list_names(optimizer)
 
     def check_gradients(self) -> None:
         """Notes which unstepped gradients were cleared. Call it in a pass, before that adds to any.
@@ -126,7 +127,7 @@ class DiscardWatch:
         self._checked_pass = backward_pass
         remaining = set(self.unstepped)
         for optimizer in list(self._optimizers):
-            names = remaining & self._list_names(optimizer)
+            names = remaining & self.list_names(optimizer)
             remaining -= names
             if self._are_cleared(names):
                 self._discarded |= names
@@ -177,7 +178,7 @@ class DiscardWatch:
 
     def state_dict(self, *, was_finite: bool) -> DiscardSnapshot | None:
         """Returns None if there is nothing to save. No checkpoint has gradients, so unstepped ones count."""
-        owned = {name for optimizer in list(self._optimizers) for name in self._list_names(optimizer)}
+        owned = {name for optimizer in list(self._optimizers) for name in self.list_names(optimizer)}
         discarded = self._discarded | (self.unstepped & owned)
         if not was_finite:
             discarded &= self._accumulated

@@ -23,19 +23,12 @@ def has_script_hook(*params: Tensor) -> bool:
     return False
 
 
-def is_masked(param: Tensor, grad: Tensor, *, checks_weights: bool) -> bool:
-    """Returns whether ``grad`` has zeros after a hook, or with ``checks_weights`` at pruned weights."""
-    if has_script_hook(param):
-        return not grad.all()
-    return checks_weights and is_pruned(param, grad)
-
-
 def is_pruned(weights: Tensor, grad: Tensor | None = None) -> bool:
     """Returns whether a matrix has many zeros, at which ``grad`` is zero too, beside other weights."""
     if weights.ndim < 2 or weights.numel() == 0:
         return False
     is_zero = take_sample(weights) == 0
-    is_still = is_zero if grad is None else is_zero & (take_sample(grad) == 0)
+    is_still = is_zero if grad is None else is_zero & (take_sample(grad) == 0).to(is_zero.device)
     return bool(~is_zero.all() & (is_still.sum() >= _MIN_PRUNED_SHARE * len(is_still)))
 
 

@@ -192,8 +192,7 @@ class Lockstep:
         mean = state.means[name]
         self._weight = weight
         self.team.finish_late()
-        mean.begin_pass()
-        mean.follow_loss_scale(state.read_loss_scale())
+        mean.begin_pass(state.read_loss_scale())
         is_routine = name not in self._averaged_groups
         self._averaged_groups.add(name)
 

@@ -8,17 +8,15 @@ import json
 import logging
 import sys
 import time
-import traceback
 import warnings
 from collections.abc import Callable
 from dataclasses import dataclass
-
-from torch.optim import Optimizer
 
 from dance.distributed.groups.connections import link_stats
 from dance.distributed.groups.model_tensors import digest
 from dance.distributed.members import Members
 from dance.distributed.recovery import AbortError, Recovery
+from dance.gradients.scalers import find_stepping_scaler
 from dance.lowrank.settings import LowRankCodec, may_be_late
 from dance.synchronous.catch_up import catch_up
 from dance.synchronous.lockstep import Lockstep
@@ -177,11 +175,11 @@ class Loop(Lockstep):
     def _prepare_step(self, index: int) -> None:
         if not self._has_checked_scaler:
             self._has_checked_scaler = True
-            self._check_scaler(self.state.optimizers[index])
+            self._check_scaler()
         super()._prepare_step(index)
 
-    def _check_scaler(self, optimizer: Optimizer) -> None:
-        if not self.state.list_scalers() and _is_stepped_by_scaler(optimizer):
+    def _check_scaler(self) -> None:
+        if not self.state.list_scalers() and find_stepping_scaler() is not None:
             raise ValueError(
                 "attach: a GradScaler scales the loss, but is not registered. The residuals cannot follow "
                 "its scale, and a returning node would have another one; call run.register(scaler=scaler)"
@@ -214,10 +212,3 @@ class Loop(Lockstep):
 
 def _hash(value: object) -> str:
     return hashlib.sha256(json.dumps(value).encode()).hexdigest()[:16]
-
-
-def _is_stepped_by_scaler(optimizer: Optimizer) -> bool:
-    """Returns whether an enabled GradScaler has called the step that ``optimizer`` is about to take."""
-    if hasattr(optimizer, "found_inf"):  # the scaler gives that to a fused optimizer
-        return True
-    return any(frame.f_code.co_name == "_maybe_opt_step" for frame, _ in traceback.walk_stack(None))

@@ -8,7 +8,6 @@ discard gradients habitually. In the next rounds after either, all gradients get
 
 from __future__ import annotations
 
-import math
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -25,7 +24,6 @@ from dance.gradients.migration import convert_averager
 from dance.lowrank.budget import Budget
 from dance.lowrank.discards import HABIT_PASSES
 from dance.lowrank.look_ahead import LookAhead
-from dance.lowrank.masks import is_masked
 from dance.lowrank.peers import Peers
 from dance.lowrank.planner import Gradients
 from dance.lowrank.precision import is_fine, refine
@@ -57,7 +55,6 @@ class RoundMean(GradientMean):
     Attributes:
         shapes: Of the parameters whose gradients travel.
         device: Where these are encoded.
-        loss_scale: That of the residuals, if it is known.
         is_interrupted: Whether the latest round has failed. It has fitted the bases to its setting, so all
             nodes must repeat it at that setting.
         is_complete: Whether the last round has delivered all gradients. One that activates some parameters,
@@ -72,7 +69,6 @@ class RoundMean(GradientMean):
         self.params = dict(params)
         self.shapes: dict[str, torch.Size] = {}
         self.device = torch.device("cpu")
-        self.loss_scale: float | None = None
         self.is_interrupted = False
         self.is_complete = False
         self.used_names: set[str] = set()
@@ -92,12 +88,6 @@ class RoundMean(GradientMean):
     def averaged_params(self) -> dict[str, Tensor]:
         """The parameters to which the last round has given a gradient."""
         return {name: self.params[name] for name in self.shapes if name in self.used_names}
-
-    def follow_loss_scale(self, loss_scale: float | None) -> None:
-        """Converts the residuals, and the magnitudes that the codec expects, to the next gradients' scale."""
-        if loss_scale is not None and 0.0 < loss_scale < math.inf:
-            self.rescale(loss_scale / (self.loss_scale or loss_scale))
-            self.loss_scale = loss_scale
 
     @property
     def was_finite(self) -> bool:
@@ -181,18 +171,12 @@ class RoundMean(GradientMean):
 
     def _find_suspects(self, grads: Sequence[Tensor | None]) -> dict[str, Tensor]:
         """Returns the gradients that seem to be masked at this rank."""
-        if isinstance(self.codec, Uncompressed):
-            return {}
-        checks_weights = not self.shapes or self._fine_rounds > 0
-        suspects = {}
-        for (name, param), grad in zip(self.params.items(), grads, strict=True):
-            if (
-                grad is not None
-                and not grad.is_sparse
-                and is_masked(param, grad, checks_weights=checks_weights)
-            ):
-                suspects[name] = grad
-        return suspects
+        if self._fine_rounds > 0:  # a mask that the ranks no longer find expires
+            self.checked_names = set()
+        pairs = zip(self.params, grads, strict=True)
+        dense_grads = {name: grad for name, grad in pairs if grad is not None and not grad.is_sparse}
+        params = [(name, self.params[name]) for name in dense_grads]
+        return {name: dense_grads[name] for name in self.find_suspects(params, dense_grads.__getitem__)}
 
     def _restore_gradients(self, names: Collection[str], copies: Mapping[str, Tensor]) -> None:
         """Gives ``names`` this rank's gradients back, for a round that is repeated."""
@@ -362,6 +346,7 @@ class RoundMean(GradientMean):
         state = convert_averager(state)
         idle_rounds = state["idle_rounds"]
         self._idle_rounds = {name: idle_rounds[name] for name in self.params if name in idle_rounds}
+        self.checked_names = set(self._idle_rounds)
         self._total_weight = state["total_weight"]
         self._fine_rounds = state["fine_rounds"]
         self.loss_scale = state["loss_scale"]

@@ -13,6 +13,7 @@ from torch.amp.grad_scaler import GradScaler
 from torch.optim.optimizer import Optimizer, StateDict
 
 from dance.distributed.groups.model_tensors import digest
+from dance.gradients.scalers import read_loss_scale
 from dance.lowrank.look_ahead import LookAhead, LookAheadSnapshot
 from dance.lowrank.settings import may_be_late
 from dance.pace.report import Pace
@@ -167,9 +168,8 @@ class TrainingState:
         return [scaler for scaler in scalers if scaler.is_enabled()]
 
     def read_loss_scale(self) -> float | None:
-        """Returns the scale of the gradients; None without a GradScaler, or if there are several."""
-        scalers = self.list_scalers()
-        return scalers[0].get_scale() if len(scalers) == 1 else None
+        """Reads only a registered scaler: a node that returns must know it before its first step."""
+        return read_loss_scale(self.list_scalers())
 
     def bound_nbytes(self) -> int:
         """Returns a bound on the bytes of a packed `snapshot`."""
