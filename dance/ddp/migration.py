@@ -25,7 +25,9 @@ class Stacks:
 def convert_low_rank(attributes: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the factors in the attributes of a pickled `LowRank`."""
     factors = {name: attributes.get(name, {}) for name in ("_factors", "_before")}
-    return {name: each.unstack() if isinstance(each, Stacks) else each for name, each in factors.items()}
+    return {
+        name: stored.unstack() if isinstance(stored, Stacks) else stored for name, stored in factors.items()
+    }
 
 
 def convert_options(options: Mapping[str, Any]) -> dict[str, Any]:

@@ -335,7 +335,7 @@ class CompressionState(GroupMean):
             grad = self.params[name].grad
             return bucket.get_view(name, buffer) if grad is None else grad
 
-        params = [(name, self.params[name]) for name in bucket.names if name not in self.masked]
+        params = {name: self.params[name] for name in bucket.names if name not in self.masked}
         if names := self.find_suspects(params, read_grad):
             views = {name: bucket.get_view(name, buffer) for name in names}
             self.suspects.add(bucket.names[0], views, self.ddp_group)

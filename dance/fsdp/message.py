@@ -64,11 +64,9 @@ class GradientMessage:
         """Returns the parameters that optimizers update; a module may be holding gathered ones instead."""
         return {name: param.sharded_param for name, param in zip(self.names, self.fsdp_params, strict=True)}
 
-    def list_gathered(self) -> list[tuple[str, torch.Tensor]]:
+    def list_gathered(self) -> dict[str, torch.Tensor]:
         """Returns the parameters of a pass that is under way. Their hooks act before the reduction."""
-        return [
-            (name, param._unsharded_param) for name, param in zip(self.names, self.fsdp_params, strict=True)
-        ]
+        return dict(zip(self.names, [param._unsharded_param for param in self.fsdp_params], strict=True))
 
     def get_shard(self, row: torch.Tensor, name: str) -> torch.Tensor:
         """Returns the flat shard of a parameter in this rank's ``row``, without padding."""

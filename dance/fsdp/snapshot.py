@@ -99,7 +99,8 @@ class Sharding:
         Only the rank that has saved the residuals gets them. All ranks that hold its shard get the rest, in
         which they must agree.
         """
-        entries = convert_sharded(unwrap_snapshot(state), {each.key: each.names for each in self._messages})
+        names = {message.key: message.names for message in self._messages}
+        entries = convert_sharded(unwrap_snapshot(state), names)
         saved_place = find_other_place(state)
         if saved_place is None:
             return entries

@@ -6,7 +6,7 @@ reading of a gradient. Its package subclasses `GradientMean`.
 
 A *suspect* is a gradient that seems masked at one rank. It counts as masked if all ranks suspect it.
 
-    mean         `GradientMean`: codec, residuals, skipped steps, loss scales, rollbacks and the snapshot
+    mean         `GradientMean`: residuals, skipped steps, loss scales, masks, rollbacks and the snapshot
     group_mean   `GroupMean` adds what DDP and FSDP2 share: a process group, statistics and timing
     vote         the agreement of such a group on masked gradients
     scalers      finds a script's GradScaler, and reads the loss scale

@@ -92,7 +92,7 @@ class GroupMean(GradientMean, HasRankState):
             self.look_ahead.bind(params)
 
     def notice_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
-        """Notes the GradScaler that steps the model. Until its first step, the residuals keep nothing."""
+        """Notes the GradScaler that steps the model. The steps that it has skipped have left no residuals."""
         scaler = find_stepping_scaler()
         if scaler is not None and scaler not in self._scalers and self.discards.list_names(optimizer):
             self._scalers.add(scaler)

@@ -199,19 +199,18 @@ class GradientMean:
             self._begin_step()
         self.discards.last_names = set()
 
-    def find_suspects(
-        self, params: Iterable[tuple[str, Tensor]], read_grad: Callable[[str], Tensor]
-    ) -> list[str]:
+    def find_suspects(self, params: Mapping[str, Tensor], read_grad: Callable[[str], Tensor]) -> list[str]:
         """Returns the gradients with zeros after a hook, or in their first finite pass at pruned weights.
 
         Args:
-            params: The names to look at, with the tensors whose hooks act on their gradients.
+            params: The tensors whose hooks act on the gradients, by name.
             read_grad: Returns this rank's gradient for its own weights of a parameter.
         """
-        if isinstance(self._codec, Uncompressed):
+        has_candidates = has_script_hook(*params.values()) or not self.checked_names.issuperset(params)
+        if not has_candidates or isinstance(self._codec, Uncompressed):
             return []
         suspects = []
-        for name, param in params:
+        for name, param in params.items():
             if has_script_hook(param):
                 is_suspect = not read_grad(name).all()
             elif name in self.checked_names:

@@ -69,7 +69,7 @@ class Part(TypedDict):
 
 def make_mark(state: TrainingState) -> Mark:
     states = {name: save_state(target) for name, target in state.objects.items()}
-    objects = {name: each for name, each in states.items() if count_nbytes(each) <= _MAX_OBJECT_NBYTES}
+    objects = {name: saved for name, saved in states.items() if count_nbytes(saved) <= _MAX_OBJECT_NBYTES}
     settings = [_read_settings(optimizer) for optimizer in state.optimizers]
     return Mark(
         counters=state.read_counters(),

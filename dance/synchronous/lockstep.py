@@ -18,7 +18,6 @@ from torch.optim import Optimizer
 from dance.distributed.members import Group
 from dance.distributed.recovery import Recovery
 from dance.lowrank.discards import DiscardSnapshot
-from dance.plan import direct_nbytes
 from dance.step_hooks import register_inner_pre_hook
 from dance.synchronous.catch_up import Tail
 from dance.synchronous.compression import LateMessage
@@ -225,16 +224,13 @@ class Lockstep:
 
     def _record(self, name: str, round_: Round) -> None:
         mean = self.state.means[name]
-        params = mean.averaged_params
-        nbytes = sum(param.nbytes for param in params.values())
-        self.team.traffic.raw_bytes += direct_nbytes("all_reduce", nbytes, len(round_.nodes))
         feeder = self.team.feeder
         if feeder is not None and feeder.is_recording:
             entry = RoundEntry(
                 group=name, number=round_.number, loss_scale=mean.loss_scale, outcome=round_.outcome
             )
             feeder.record(entry)
-            self._samples |= sample_gradients(params)
+            self._samples |= sample_gradients(mean.averaged_params)
 
     def _end_late(self, name: str, late: LateMessage, round_: Round | None) -> None:
         if round_ is not None:

@@ -157,6 +157,7 @@ class RoundMean(GradientMean):
         self._count_idle_rounds()
         for name, param in self.averaged_params.items():
             _write_gradient(param, means.pop(name))
+            round_.plain_nbytes += param.nbytes
 
         rows = zip(self.params, counts, sums, strict=True)
         masked_names = [name for name, count, total in rows if count and total // _MASK_UNIT == count]
@@ -175,7 +176,7 @@ class RoundMean(GradientMean):
             self.checked_names = set()
         pairs = zip(self.params, grads, strict=True)
         dense_grads = {name: grad for name, grad in pairs if grad is not None and not grad.is_sparse}
-        params = [(name, self.params[name]) for name in dense_grads]
+        params = {name: self.params[name] for name in dense_grads}
         return {name: dense_grads[name] for name in self.find_suspects(params, dense_grads.__getitem__)}
 
     def _restore_gradients(self, names: Collection[str], copies: Mapping[str, Tensor]) -> None:

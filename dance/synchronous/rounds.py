@@ -52,6 +52,7 @@ class Round:
         worth: The uncompressed rounds that gain as much as one at that setting.
         link: Over which its sums arrive; None if the round is recorded.
         stats: Those of the call, once it has ended.
+        plain_nbytes: Of its cargo, and of the whole gradients that it stands for.
         has_nonfinite_sums: Whether it has delivered NaN or infinity beside finite values.
         is_private: Whether no other node takes part in it, or will replay it.
     """
@@ -62,6 +63,7 @@ class Round:
         self.setting: Setting | None = None
         self.worth = 1.0
         self.link: GroupLink | None = None
+        self.plain_nbytes = 0
         self.has_nonfinite_sums = False
         self.is_private = False
         self.stats = CallStats(collective="all_reduce", world=len(nodes), numel=0, nonfinite=False)
@@ -74,6 +76,7 @@ class Round:
     def carry(self, key: str, values: Tensor) -> None:
         """Adds a flat float32 tensor, which `send` replaces by its sum, without compression."""
         self._cargo[key] = values
+        self.plain_nbytes += values.nbytes
 
     def send(self, request: Request | None = None, *, has_factors: bool = False) -> None:
         """Adds up the inputs of ``request`` and the cargo, in place. Raises PeerError if that fails."""
@@ -177,14 +180,11 @@ class LiveRound(Round):
         tensors = self._take_tensors(request)
         if not self._is_recorded:
             return
-        factor_keys = set()
-        if request is not None and has_factors:
-            factor_keys = {bundle.keys[0] for bundle in request.inputs if not bundle.uncompressed}
-        for key, values in tensors.items():
-            if key in factor_keys:
-                self._packets[key] = _quantize_in_place(values)
-            else:
-                self._sums[key] = values.clone()
+        if request is not None and has_factors and not request.inputs[0].uncompressed:
+            assert request.errors is not None
+            key = str(request.inputs[0].keys[0])
+            self._packets[key] = _quantize_in_place(tensors.pop(key), request.errors, len(self.nodes))
+        self._sums = {key: values.clone() for key, values in tensors.items()}
 
     @property
     def outcome(self) -> Outcome:
@@ -256,14 +256,16 @@ def read_table(table: Tensor, world: int) -> Tensor:
     return table.to(torch.int16).view(torch.float64).view(world, -1)
 
 
-def _quantize_in_place(values: Tensor) -> Packet:
+def _quantize_in_place(values: Tensor, errors: Tensor, world: int) -> Packet:
     """Returns a packet of a sum of factors, and replaces ``values`` by what it decodes to.
 
     A node that has missed the round gets only the packet. All nodes must step on the same bits, so those
-    that have the exact sum give it up.
+    that have the exact sum give it up. Each of the ``world`` adds its share of the loss to its ``errors``.
     """
+    errors.add_(values.to(errors.device), alpha=1.0 / world)
     packet = encode(values.to(coding_device(values.device)), _FACTOR_SUM_CODEC, nonfinite="zero")
     _decode_into(values, packet)
+    errors.sub_(values.to(errors.device), alpha=1.0 / world)
     return packet
 
 

@@ -116,8 +116,11 @@ def collect_state(receive: Callable[[], Any], most_nbytes: int) -> object:
 
 def _take_out_large(state: object) -> tuple[object, dict[str, Tensor]]:
     """Returns the *outline* of ``state``, in which the large tensors are empty, and those by their paths."""
-    large = {path: each for path, each in list_tensors(state).items() if each.nbytes > _MAX_INLINE_NBYTES}
-    outline = map_tensors(state, lambda path, each: torch.empty(0, device="cpu") if path in large else each)
+    tensors = list_tensors(state)
+    large = {path: tensor for path, tensor in tensors.items() if tensor.nbytes > _MAX_INLINE_NBYTES}
+    outline = map_tensors(
+        state, lambda path, tensor: torch.empty(0, device="cpu") if path in large else tensor
+    )
     return outline, large
 
 

@@ -26,6 +26,7 @@ from dance.distributed.groups.timeouts import LostPeerError
 from dance.distributed.members import DroppedError, Group, OutlierError
 from dance.distributed.recovery import AbortError, Recovery, Roster, transfer
 from dance.errors import PeerError, RunEndedError
+from dance.plan import direct_nbytes
 from dance.synchronous.catch_up import Feeder, Rest, Tail, catch_up
 from dance.synchronous.journal import replay
 from dance.synchronous.mean import write_setting
@@ -161,6 +162,7 @@ class Team:
         self._last_round = None if self._recovery is None else round_
         self.traffic.rounds += 1
         self.traffic.bytes_sent += round_.stats.bytes_sent
+        self.traffic.raw_bytes += direct_nbytes("all_reduce", round_.plain_nbytes, len(round_.nodes))
         if self._recovery is not None:
             self._recovery.record_round()
             self._recovery.members.allow(_SILENCE_ROUNDS * (round_.stats.wire_s or 0.0))

@@ -168,6 +168,18 @@ def overflow_in_a_later_pass(script):
     assert (script.measure(script.unwanted).abs() < CHANCE * STEPS).all()
 
 
+def skip_one_step_and_report_a_scale(script):
+    for step in script.steps():
+        script.backward(2 * script.unwanted if step == 1 else script.wanted)
+        if step == 1:
+            script.net.zero_grad()
+        else:
+            script.step()
+        if step == 1 and hasattr(script.state, "rescale"):
+            script.state.rescale(0.99)
+    assert (script.measure(script.unwanted).abs() < CHANCE * STEPS).all()
+
+
 def keep_copies_of_cleared_gradients(script):
     for _ in script.steps():
         script.backward(script.wanted)
@@ -194,6 +206,7 @@ DISCARDS = [
     clear_in_place_after_the_forward_pass,
     step_the_optimizers_in_turn,
     skip_one_step,
+    skip_one_step_and_report_a_scale,
     overflow_in_a_later_pass,
     keep_copies_of_cleared_gradients,
     accumulate,

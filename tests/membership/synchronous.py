@@ -73,6 +73,7 @@ class _Round:
     outcome: _Outcome | None = None
     nodes: Sequence[int] = ()
     stats = _STATS
+    plain_nbytes = 0
 
     def send(self, message: tuple[str, History]) -> None:
         self.start(message)

@@ -211,5 +211,5 @@ def test_each_trigger_delivers_the_gradients_of_the_steps_that_were_taken(trigge
         ("members", "sign", 2),
     ],
 )
-def test_so_it_does_with_other_habits_and_codecs(trigger, codec, world):
+def test_each_trigger_does_so_with_other_habits_and_codecs(trigger, codec, world):
     assert run_ranks(run_habits, world, trigger, codec, MAIN_HABITS + OTHER_HABITS) == [[]] * world

@@ -84,23 +84,23 @@ class Averaging:
         stall.lap()
 
     def _add_up_machine(
-        self, params: Sequence[Tensor], has_grads: Sequence[bool], report: Report
+        self, params: Sequence[Tensor], has_grads: Sequence[bool], own_report: Report
     ) -> tuple[Sequence[bool], Report]:
         """Gives the delegate the mean of its ranks' gradients. Returns which exist, and their report."""
         if self._machine.size == 1:
-            return has_grads, report
-        fields = astuple(report)
+            return has_grads, own_report
+        fields = astuple(own_report)
         rows = self._machine.gather(torch.tensor([*fields, *has_grads], dtype=torch.float64, device="cpu"))
         reports = [Report(*row) for row in rows[:, : len(fields)].tolist()]
         any_has_grads = rows[:, len(fields) :].any(0).tolist()
-        weight = sum(each.weight for each in reports)
+        weight = sum(report.weight for report in reports)
         grads = _fill_gradients(
             [param for param, has_grad in zip(params, any_has_grads, strict=True) if has_grad]
         )
         if grads:
-            torch._foreach_mul_(grads, report.weight / weight)
+            torch._foreach_mul_(grads, own_report.weight / weight)
             self._machine.add_up(grads)
-        if len({each.signature for each in reports}) > 1:
+        if len({report.signature for report in reports}) > 1:
             raise ValueError(
                 "attach: the ranks of this machine have different examples, or are at different batches. "
                 "run.batches needs the same dataset and sampler at all ranks. run.enumerate(loader) takes "
@@ -108,12 +108,12 @@ class Averaging:
             )
         return any_has_grads, Report(
             weight=weight,
-            num_read=max(each.num_read for each in reports),
-            appetite=min(each.appetite for each in reports),
-            epoch_size=report.epoch_size,
-            signature=report.signature,
-            num_missed=sum(each.num_missed for each in reports),
-            num_tokens=sum(each.num_tokens for each in reports),
+            num_read=max(report.num_read for report in reports),
+            appetite=min(report.appetite for report in reports),
+            epoch_size=own_report.epoch_size,
+            signature=own_report.signature,
+            num_missed=sum(report.num_missed for report in reports),
+            num_tokens=sum(report.num_tokens for report in reports),
         )
 
     def _run_round(
@@ -144,7 +144,7 @@ class Averaging:
             reports=rows,
             bits=round_.bits,
             is_finite=not (round_.has_nonfinite_sums or round_.stats.found_nonfinite()),
-            positions=[position for position, each in enumerate(mean.params) if each in names],
+            positions=[position for position, key in enumerate(mean.params) if key in names],
             buffers=list(self._state.changing.names) if self._state.shared_step == self._state.step else [],
         )
 
@@ -161,7 +161,8 @@ class Averaging:
             member="machine",
             is_speaker=True,
             shares={
-                node: Share(examples=each.weight, compute_s=each.compute_s) for node, each in reports.items()
+                node: Share(examples=report.weight, compute_s=report.compute_s)
+                for node, report in reports.items()
             },
             node=own_node,
         )

@@ -68,7 +68,7 @@ def find_models(model: nn.Module, optimizers: Sequence[Optimizer], *, as_one: bo
     is_container = type(model) in (nn.ModuleList, nn.ModuleDict)
     if as_one and len(list(model.children())) > 1:
         is_container = False
-    modules = [_strip_compiler(each) for each in (model.children() if is_container else [model])]
+    modules = [_strip_compiler(module) for module in (model.children() if is_container else [model])]
     if not modules:
         raise ValueError("attach: expected at least one model, got none")
     plain_modules = [_unwrap(module) for module in modules]

@@ -302,7 +302,9 @@ class Worker:
 
     def _list_trained_groups(self) -> list[str]:
         return [
-            name for name, params in self.models.params.items() if any(each.requires_grad for each in params)
+            name
+            for name, params in self.models.params.items()
+            if any(param.requires_grad for param in params)
         ]
 
     def _require_step(self, action: str) -> Step:
