@@ -6,7 +6,7 @@ schedule       `Schedule`: what is due after a step
 shared_model   `SharedModel`: the shared weights; sends an update and applies the mean
 model          `TrackedModel`: the rank's own tensors, which may change at any time
 update         `Update` and `Segment`: the arithmetic of one message
-streamed       `StreamedMean`: its all-reduce
+streamed       `StreamedMean`: passes the segments to the executor's all-reduce
 placement      `Placement`: the process groups
 auto           `TunedRounds`: extends the loop for ``every="auto"``, with the measurements of a `Tuner`
 extra_steps    `ExtraStepRounds`: extends the loop for ``extra_steps``
@@ -23,7 +23,7 @@ waiting        the warning about waiting, and its cause
 These modules serve the ones above:
 
     arguments, loops              the checks of the arguments, and the loop that they select
-    message, routine, two_level   one all-reduce, its speculative start on NCCL, and its path between sites
+    message, routine              one all-reduce, and its speculative start on NCCL
     vectors, outer, low_rank      spans of tensors, the outer step, and updates as two factors
     probes, ignored               changes outside of training, and the tensors that DDP ignores
     model_buffers, classifier     the mean of buffers, and the fit of a last layer to all ranks' examples
@@ -33,7 +33,13 @@ These modules serve the ones above:
     migration                     the snapshots and pickles of earlier releases
     wait_timer, pickles           the time spent waiting, and copies of `LocalSGD`
 
-tests/local_sgd/plain_local_sgd.py is the algorithm alone, in a few lines. Read it first.
+tests/local_sgd/plain_local_sgd.py is the algorithm alone, in a few lines. Read it first. Its round is here:
+
+1. `Rounds.step` counts inner steps until a message is due.
+2. `SharedModel.send` divides the changed weights into segments, which are buffers of the executor.
+3. The all-reduce calls `Segment.read`, which subtracts the weights from the start, and `Segment.store`, which
+   takes the outer step with the mean.
+4. `SharedModel.apply` waits for it, and after a delay adds what the rank has learned meanwhile.
 
 Terms:
 

@@ -18,7 +18,7 @@ import torch
 
 from dance.distributed.devices.streams import upload
 from dance.distributed.engine.buffers import EncodeBuffer, make_placeholder
-from dance.local_sgd.update import DerivedBuffer, Segment
+from dance.local_sgd.update import Segment
 from dance.local_sgd.vectors import Spans, split_spans
 from dance.plan import CHUNK_NUMEL, Span
 
@@ -81,12 +81,14 @@ def _divide_into_blocks(span: Span, num_columns: int, matrix_rank: int) -> list[
     return list(pairwise(row * num_columns for row in edge_rows))
 
 
-class Factors(DerivedBuffer):
+class Factors(EncodeBuffer):
     """Sends ``segment``, a matrix of ``num_columns`` columns, as two factors of rank ``matrix_rank``."""
+
+    gathers = True  # the factors of all ranks are collected instead of added up
 
     def __init__(self, segment: Segment, num_columns: int, matrix_rank: int) -> None:
         numel = segment.values.numel()
-        self.source = segment
+        self._source: EncodeBuffer = segment
         self._update = segment.update
         self._span = (0, numel)
         self._num_rows = numel // num_columns
@@ -99,17 +101,20 @@ class Factors(DerivedBuffer):
             segment.codec, values, key=segment.key, seed=segment.seed, step=segment.step, rank=segment.rank
         )
 
+    def get_source(self) -> EncodeBuffer:
+        return self._source
+
     def with_source(self, share: EncodeBuffer) -> Factors:
         """Returns a copy that factors ``share``, the sum within a site, and stores the total there."""
         factors = copy(self)
-        factors.source = share
+        factors._source = share
         factors._is_between_sites = True
         return factors
 
     def _read_matrix(self) -> tuple[torch.Tensor, torch.Tensor | None]:
         """Returns the pseudo-gradient plus the residual, and the residual."""
-        grad = self.source.read(self._span)
-        residual = self.source.get_residual(self._span)
+        grad = self._source.read(self._span)
+        residual = self._source.get_residual(self._span)
         with self._update.computing():
             if residual is not None:
                 grad = grad + residual
@@ -143,12 +148,12 @@ class Factors(DerivedBuffer):
                     matrix -= product
                     residual.copy_(matrix.view(-1))
             if self._is_between_sites:
-                self.source.values.copy_(total.view(-1))
+                self._source.values.copy_(total.view(-1))
                 return
             mean = total.mul_(1.0 / len(vectors))
         if residual is not None:
-            self.source.store_residual(self._span, residual, sent=None)
-        self.source.store(self._span, mean.view(-1))
+            self._source.store_residual(self._span, residual, sent=None)
+        self._source.store(self._span, mean.view(-1))
 
     def _multiply(self, factors: torch.Tensor) -> torch.Tensor:
         """Returns the product of ``factors``; it sums integers, so all machines get the same bits."""

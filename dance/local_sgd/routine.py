@@ -1,6 +1,7 @@
 """`DeviceCall` and `Routine`: NCCL sends a message speculatively, before the ranks know that they agree.
 
-NCCL needs collectives of equal sizes at all ranks, but comparing the next messages first blocks the host. So
+NCCL needs collectives of equal sizes at all ranks. If the host compared the notes first, it would wait for
+the link and for the slowest rank whenever it sends, which ``delay`` and ``extra_steps`` exist to avoid. So
 ranks remember which kind of message followed which, and only the predicted kind is sent without waiting. A
 rank with another kind waits, learns whether any peer went ahead, and if so sends zeros of the predicted size.
 
@@ -24,7 +25,6 @@ from dance.distributed.engine.execution import Execution
 from dance.distributed.engine.group import GroupState
 from dance.distributed.transports.direct import torch_all_gather
 from dance.distributed.transports.transport import Transport
-from dance.distributed.transports.two_level import TwoLevel
 from dance.errors import DanceError
 from dance.local_sgd.message import NOT_FINITE, Note, compute_digest
 
@@ -92,7 +92,6 @@ class DeviceCall:
 
     execution: Execution
     group: dist.ProcessGroup
-    model_device: torch.device
     is_sharded: bool
     peer_sets: Sequence[Sequence[int]]
     check_notes: Callable[[Sequence[int]], None]
@@ -135,9 +134,7 @@ class DeviceCall:
             raise
 
         collectives: list[RecordedCollective] = []
-        # `TwoLevel` wraps the transport between sites. A transport tells its observer of each collective.
-        nccl = transport.inner if isinstance(transport, TwoLevel) else transport
-        nccl.observer = lambda start, tensors: collectives.append(RecordedCollective(start, tensors))
+        transport.observe(lambda start, tensors: collectives.append(RecordedCollective(start, tensors)))
         self.average(transport)
         if not peer_went_ahead:
             routine.learn(kind, collectives)
@@ -148,7 +145,8 @@ class DeviceCall:
         A rank that goes ahead passes ``is_finite``, which only its GPU knows yet.
         """
         state = self.execution.state
-        device = self.model_device if self.model_device.type == "cuda" else state.device
+        model_device = self.execution.request.first_tensor.device
+        device = model_device if model_device.type == "cuda" else state.device
         goes_ahead = is_finite is not None
         row = upload(torch.tensor([number, goes_ahead], dtype=torch.int64, device="cpu"), device)
         if is_finite is not None:

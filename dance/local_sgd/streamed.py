@@ -1,15 +1,14 @@
-"""`StreamedMean`: a mean over all ranks of vectors that never exist in memory as a whole.
+"""`StreamedMean`: the executor's all-reduce, on buffers whose vectors never exist in memory as a whole.
 
 The call has two stages. First each rank checks its input and sends all others a note of 64 bits; unless all
-notes are equal the call ends there, with nothing changed at any rank. Then one all-reduce reads, encodes,
-adds and stores the vectors span by span. Uncompressed vectors are sent in packets, too. Over NCCL a
-`DeviceCall` runs both stages. If earlier messages predict this one, it is sent without waiting for the notes,
-and is rolled back if they differ.
+notes are equal the call ends there, with nothing changed at any rank. Then the transport that the executor
+has chosen reads, encodes, adds and stores the buffers span by span, uncompressed ones too. Over NCCL a
+`DeviceCall` runs both stages, so that the host need not wait between them.
 
-The ordinary all-reduce would need the pseudo-gradients in memory, and could not fuse their subtraction and
-the outer step with the codec. In slices, each of them would also wait for a round trip.
+The public `all_reduce` takes tensors. It would need the pseudo-gradients in memory, and could not fuse their
+subtraction and the outer step with the codec.
 
-If the ranks form sites, each lane carries part of the message. In a star network rank 0 adds up everything.
+In a star network rank 0 adds up everything.
 """
 
 from __future__ import annotations
@@ -33,7 +32,6 @@ from dance.distributed.engine.request import Bundle, CodecLike, Request
 from dance.distributed.groups.sockets import NETWORK
 from dance.distributed.transports.transport import Transport
 from dance.errors import NonFiniteError
-from dance.local_sgd import two_level
 from dance.local_sgd.message import NOT_FINITE, NOT_READY, Note, NotesDifferError
 from dance.local_sgd.placement import Placement
 from dance.local_sgd.routine import DeviceCall
@@ -161,9 +159,6 @@ class StreamedMean:
         del self._group  # the group's thread must not hold the last reference to the group
         self._correct_stats(numel)
         self._request.async_op = not wait
-        # Peers check this identity of the call. It has no keys, since the notes reveal a difference in those.
-        # If sites first add up their own ranks, the lanes carry sums instead of means.
-        call = self._state.next_call(self._request, ())._replace(mean=not self._adds_within_site)
         if self.stream is not None and self.device.type == "cpu":
             body = partial(self._run_staged, buffers, note)
         elif execution.route.over_gloo:
@@ -174,7 +169,6 @@ class StreamedMean:
             device_call = DeviceCall(
                 execution=execution,
                 group=group,
-                model_device=self._model_device,
                 is_sharded=self._is_sharded,
                 peer_sets=self._list_peer_sets(group.size()),
                 check_notes=self._check_notes,
@@ -183,8 +177,7 @@ class StreamedMean:
             body = partial(device_call.run, note)
         # An accelerator other than CUDA is synchronized before and after the block.
         with self._state.use_side_stream(self.device), synchronize_if_staged(self._model_device):
-            execution.start(group, call, body, held=buffers)  # they are kept alive until the device is done
-            execution.sync_policy_stats(group)  # shares a policy's measurements among the ranks, if due
+            execution.start(group, body, held=buffers)  # they are kept alive until the device is done
         return execution.work
 
     def _correct_stats(self, numel: int) -> None:
@@ -210,30 +203,20 @@ class StreamedMean:
 
     def _run_over_gloo(self, buffers: Sequence[EncodeBuffer], note: Note, transport: Transport) -> None:
         """Compares the notes of all ranks, and then averages ``buffers``."""
-        number = note.to_number()
-        if self._state.world == 1:
-            self._check_notes([number])
-            for buffer in buffers:
-                span = (0, buffer.values.numel())
-                buffer.store(span, buffer.read(span))
+        self._check_notes(transport.gather_number(note.to_number()))
+        if self._state.world > 1:
+            self._average(transport, buffers)
             return
-        if self._levels is None:
-            notes = transport.gather_number(number)
-        else:
-            notes = two_level.gather_notes(transport, self._request, number)
-        self._check_notes(notes)
-        self._average(transport, buffers)
+        for buffer in buffers:  # a lone rank saves the passes over packets
+            span = (0, buffer.values.numel())
+            buffer.store(span, buffer.read(span))
 
     def _average(self, transport: Transport, buffers: Sequence[EncodeBuffer]) -> None:
-        """Replaces ``buffers`` by their means: in one all-reduce or, with sites, along the lanes."""
-        if not buffers:
-            return
-        if self._levels is None:
+        """Replaces ``buffers`` by their means."""
+        if self._levels is not None and self._is_sharded:  # the ranks of one lane hold the same shard
+            transport = transport.with_group(self._levels.lanes[self._levels.index])
+        if buffers:
             transport.run(self._request, buffers, buffers[0].values)
-        elif self._is_sharded:
-            two_level.average_shards(transport, self._request, buffers)
-        else:
-            two_level.average_replicas(transport, self._request, buffers, self.buffer_numel)
 
     def _list_peer_sets(self, world: int) -> list[Sequence[int]]:
         """Returns the sets of ranks that average with each other: the holders of a shard, or else all."""

@@ -169,17 +169,6 @@ class Update:
                 weights.scatter(span, values)
 
 
-class DerivedBuffer(EncodeBuffer):
-    """A buffer that sends a function of the whole buffer ``source``, such as its factors, to all ranks."""
-
-    gathers = True  # the vectors of all ranks are collected instead of added up
-    source: EncodeBuffer
-
-    def with_source(self, share: EncodeBuffer) -> DerivedBuffer:
-        """Returns this buffer for another source, whose values it replaces by the sum over all ranks."""
-        raise NotImplementedError
-
-
 class Segment(EncodeBuffer):
     """Spans of an `Update` that are encoded as one vector, on ``device``.
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, ClassVar
+from typing import TYPE_CHECKING
 
 import torch
 
@@ -51,7 +51,7 @@ class EncodeBuffer:
     dtype: int = field(init=False)
     is_summed: bool = True  # otherwise, values that are too large for float16 codes are clipped in silence
     is_one_chunk = False  # whether each shard is sent as one packet, however large
-    gathers: ClassVar[bool] = False  # whether the vectors of all ranks go to `store_gathered`, not added up
+    gathers = False  # whether the vectors of all ranks go to `store_gathered`, not added up
 
     def __post_init__(self) -> None:
         self.dtype = DTYPE_NUMBERS.get(self.values.dtype, -1)  # -1: no codec takes this dtype
@@ -61,16 +61,12 @@ class EncodeBuffer:
         """Whether the elements exist only in spans, so that ``values`` is a placeholder."""
         return type(self).read is not EncodeBuffer.read
 
-    @property
-    def is_wrapped(self) -> bool:
-        """Whether `wrap_share` sends something else than a share."""
-        return False
+    def get_source(self) -> EncodeBuffer:
+        """Returns the buffer that a site adds up. One that `gathers` sends a function of another buffer."""
+        return self
 
-    def wrap_share(self, share: EncodeBuffer) -> EncodeBuffer:
-        """Returns the buffer to send for ``share``, a part of this one in a hierarchical all-reduce.
-
-        A subclass may send something else in its place, such as low-rank factors.
-        """
+    def with_source(self, share: EncodeBuffer) -> EncodeBuffer:
+        """Returns the buffer to send between sites for ``share``, a part of a site's sum of the source."""
         return share
 
     def read(self, span: Span) -> torch.Tensor:

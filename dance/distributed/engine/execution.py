@@ -153,14 +153,16 @@ class Execution:
         else:
             self._run_encoded(group)
 
-    def start(self, group: dist.ProcessGroup, call: CallId, body: Body, *, held: object = None) -> None:
+    def start(self, group: dist.ProcessGroup, body: Body, *, held: object = None) -> None:
         """Calls ``body`` with the transport, after the earlier calls of the group, and then ends the call.
 
         It is for methods that make their own buffers. With a transport that waits for its messages, ``body``
         runs in the group's thread unless the caller waits anyway. With one that only enqueues them it is
         called at once, and ``held`` is kept alive until the device is done.
         """
+        call = self.state.next_call(self.request, keys=())  # those buffers bring their own residuals
         self._start(group, self._make_transport(group, call), body, held)
+        self.sync_policy_stats(group)
 
     def sync_policy_stats(self, group: dist.ProcessGroup) -> None:
         """Starts the all-reduce of the policies' measurements, if it is due; only once per call."""

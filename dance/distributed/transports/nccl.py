@@ -49,7 +49,7 @@ from dance.distributed.transports.nccl_messages import (
     wrap_gathered,
     wrap_in_packet,
 )
-from dance.distributed.transports.transport import PlainCall, Transport
+from dance.distributed.transports.transport import Observer, PlainCall, Transport
 from dance.errors import PeerError
 from dance.plan import Span, adds_again, for_two_hops, shards
 
@@ -77,6 +77,7 @@ class Nccl(Transport):
         self.comm_device = comm_device
         self.stopwatch = watch
         self._call = call
+        self._observer: Observer | None = None
         self._flags: list[torch.Tensor | None] = []  # the `kernel_flags` of each packet encoded here
         self._maxima: torch.Tensor | None = None  # of `_describe_call`, if they came with the payloads
         self._first_described: EncodeBuffer | None = None  # the first buffer that those maxima cover
@@ -112,6 +113,9 @@ class Nccl(Transport):
         """Executes uncompressed collectives of torch in ``group``, as a part of this call."""
         for collective, tensor in calls:
             self._communicate(partial(collective, group=group), tensor)
+
+    def observe(self, observer: Observer) -> None:
+        self._observer = observer
 
     def collect_error_flags(self, buffers: Sequence[EncodeBuffer]) -> torch.Tensor | None:
         """Returns on the device whether any input was not finite, and whether the ranks' calls differ.
@@ -402,8 +406,8 @@ class Nccl(Transport):
         """Calls ``collective(out, *inputs)``, one of torch's, with tensors on `comm_device`."""
         self.stopwatch.lap()
         tensors = [tensor.to(self.comm_device) for tensor in (out, *inputs)]
-        if self.observer is not None:  # local SGD records the collectives of a call
-            self.observer(collective, tensors)
+        if self._observer is not None:
+            self._observer(collective, tensors)
         collective(*tensors, async_op=True).wait()  # with NCCL the stream waits, not the host
         if tensors[0] is not out:
             out.copy_(tensors[0])

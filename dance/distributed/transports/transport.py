@@ -18,6 +18,7 @@ from dance.distributed.work import Pending
 
 # One of torch's own collectives, and the tensor that it changes.
 type PlainCall = "tuple[Callable[..., Any], torch.Tensor]"
+type Observer = "Callable[[partial[Any], Sequence[torch.Tensor]], None]"
 
 
 class Transport:
@@ -29,7 +30,6 @@ class Transport:
         works_in_spans: Whether it touches inputs and outputs a span at a time, in bounded memory.
         stopwatch: Times the stages of a call that is enqueued. None if the call waits for its messages.
         divisor: By this the caller must divide the result, after the handle of `run` has completed.
-        observer: Is told each of torch's collectives that an enqueued call makes, with its tensors.
     """
 
     stats: CallStats
@@ -37,7 +37,6 @@ class Transport:
     works_in_spans = False
     divisor = 1.0
     stopwatch: Stopwatch | None = None
-    observer: Callable[[partial[Any], Sequence[torch.Tensor]], None] | None = None
 
     @property
     def is_enqueued(self) -> bool:
@@ -65,6 +64,10 @@ class Transport:
 
     def gather_number(self, number: int, /) -> list[int]:
         """Returns a number below 2^63 from each rank, in order; only for calls that are not enqueued."""
+        raise NotImplementedError
+
+    def observe(self, observer: Observer) -> None:
+        """Tells ``observer`` each of torch's collectives that an enqueued call makes, with its tensors."""
         raise NotImplementedError
 
     def collect_error_flags(self, buffers: Sequence[EncodeBuffer]) -> torch.Tensor | None:

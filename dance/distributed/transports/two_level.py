@@ -28,7 +28,7 @@ from dance.codecs import Fp16, Uncompressed
 from dance.distributed.engine.buffers import EXACT, EncodeBuffer
 from dance.distributed.engine.overflow import OVERFLOW_NOTE
 from dance.distributed.engine.pieces import divide_in_any_mode, divided, find_headroom
-from dance.distributed.engine.request import Request
+from dance.distributed.engine.request import Request, make_bundle
 from dance.distributed.engine.temporaries import concatenate, convert, new_temporary
 from dance.distributed.groups.lifetime import interrupt
 from dance.distributed.groups.settings_check import has_gloo
@@ -37,7 +37,8 @@ from dance.distributed.groups.torch_internals import is_registered
 from dance.distributed.transports.gloo.broadcasts import broadcast_parts
 from dance.distributed.transports.headroom import divide_codec
 from dance.distributed.transports.hierarchy import Hierarchy
-from dance.distributed.transports.transport import PlainCall, Transport
+from dance.distributed.transports.sliced import SLICE_NUMEL
+from dance.distributed.transports.transport import Observer, PlainCall, Transport
 from dance.distributed.work import Work, capture_exception
 from dance.errors import NonFiniteError, PeerError
 from dance.plan import Span, shards
@@ -66,7 +67,11 @@ class TwoLevel(Transport):
         if self.encodes:
             if self.is_enqueued:
                 worker.drain()  # a site runs one call at a time
-            TwoLevelCall(self.levels, request, self.inner, vectors, buffers).run(out)
+            if any(buffer.is_streamed for buffer in buffers):
+                for batch in _make_batches(buffers):
+                    self._all_reduce_streamed(request, batch)
+            else:
+                TwoLevelCall(self.levels, request, self.inner, vectors, buffers).run(out)
             return None
 
         # A direct transport refers to its group, and the group's own thread must not keep that alive.
@@ -83,19 +88,68 @@ class TwoLevel(Transport):
             work.finish(None)
         return work
 
+    def _all_reduce_streamed(self, request: Request, buffers: Sequence[EncodeBuffer]) -> None:
+        """Reads ``buffers`` into memory, and reduces them there.
+
+        Their encoding errors are divided equally among the ranks of the site, which so keep equal states.
+        """
+        loaded_buffers = [_read_whole(buffer) for buffer in buffers]
+        vectors = [loaded.values for loaded in loaded_buffers]
+        call = TwoLevelCall(self.levels, request, self.inner, vectors, loaded_buffers)
+        call.run(vectors[0])
+        for loaded, lane_spans in zip(loaded_buffers, call.lane_spans(), strict=True):
+            source = loaded.whole.get_source()
+            span = (0, len(loaded.values))
+            if loaded.errors is not None:
+                call.finish_within_site([loaded.errors], [lane_spans])
+                source.store_residual(span, loaded.errors / self.levels.size, sent=None)
+            source.store(span, loaded.values)
+
+    def with_group(self, group: dist.ProcessGroup) -> Transport:
+        """Returns the transport of this call in ``group``, such as a lane, in which it has one level."""
+        return self.inner.with_group(group)
+
+    def gather_number(self, number: int) -> list[int]:
+        numbers = torch.empty(self.levels.world, dtype=torch.int64, device="cpu")
+        placeholder = numbers[:1]  # gives only the size of the input; the transport supplies the number
+        request = Request(collective="all_gather", inputs=[make_bundle(placeholder, EXACT, key=None)])
+        TwoLevelCall(self.levels, request, _NumberTransport(self.inner, number), [placeholder]).run(numbers)
+        return numbers.tolist()
+
+    def observe(self, observer: Observer) -> None:
+        self.inner.observe(observer)
+
     def collect_error_flags(self, buffers: Sequence[EncodeBuffer]) -> torch.Tensor | None:
         return self.inner.collect_error_flags(buffers)
 
 
+class _NumberTransport(Transport):
+    """Wraps a transport, so that its all-gather sends just ``number``."""
+
+    def __init__(self, inner: Transport, number: int) -> None:
+        self._inner = inner
+        self._number = number
+        self.stats = inner.stats
+
+    def with_group(self, group: dist.ProcessGroup) -> _NumberTransport:
+        return _NumberTransport(self._inner.with_group(group), self._number)
+
+    def run(self, request: Request, buffers: Sequence[EncodeBuffer], out: torch.Tensor) -> None:
+        out.copy_(out.new_tensor(self._inner.gather_number(self._number)))
+
+
 @dataclass(kw_only=True)
 class Share(EncodeBuffer):
-    """One lane's share of the buffer ``whole``; ``errors`` is that part of the residual."""
+    """A part of the buffer ``whole`` in memory, such as a lane's share; ``errors`` is its residual."""
 
     whole: EncodeBuffer
     errors: torch.Tensor | None
 
     def get_residual(self, span: Span) -> torch.Tensor | None:
         return None if self.errors is None else self.errors[span[0] : span[1]]
+
+    def with_source(self, share: EncodeBuffer) -> EncodeBuffer:
+        return self.whole.with_source(share)
 
     def list_state(self) -> list[torch.Tensor | None]:
         """Returns the vectors of the error feedback."""
@@ -134,12 +188,12 @@ class TwoLevelCall:
         """Whether the lanes take means, and not sums: tiny float16 would not survive more headroom."""
         if self.buffers:
             codecs = {type(buffer.codec) for buffer in self.buffers} - {Uncompressed}
-            is_wrapped = any(buffer.is_wrapped for buffer in self.buffers)
-            return self.request.mean and codecs == {Fp16} and not is_wrapped
+            gathers = any(buffer.gathers for buffer in self.buffers)
+            return self.request.mean and codecs == {Fp16} and not gathers
         return self.request.mean and self.vectors[0].dtype == torch.float16
 
     def _find_headroom(self, buffer: EncodeBuffer | None) -> int:
-        if not self.request.mean or (buffer is not None and buffer.is_wrapped):
+        if not self.request.mean or (buffer is not None and buffer.gathers):
             return 1
         return find_headroom(self.levels.num_lanes if self._averages_on_lanes else self.levels.world)
 
@@ -293,7 +347,7 @@ class TwoLevelCall:
                 shares[index] = _make_share(buffer, parts[index], spans[index][lane], lane)
                 shares[index].codec = divide_codec(buffer.codec, self._find_headroom(buffer))
         # A buffer may send something else in place of its share, such as low-rank factors of it.
-        send_buffers = [share.whole.wrap_share(share) for share in shares.values()]
+        send_buffers = [share.whole.with_source(share) for share in shares.values()]
         with ExitStack() as stack:
             for share in shares.values():
                 stack.enter_context(divided(share.list_state(), self._find_headroom(share.whole)))
@@ -444,6 +498,39 @@ class _EndedTogetherError(Exception):
     def __init__(self, error: Exception) -> None:
         super().__init__(error)
         self.error = error
+
+
+def _make_batches(buffers: Sequence[EncodeBuffer]) -> Iterator[list[EncodeBuffer]]:
+    """Yields the buffers in batches that bound the memory, and each of which takes a round trip."""
+    batch = []
+    numel = 0
+    for buffer in buffers:
+        batch.append(buffer)
+        numel += len(buffer.get_source().values)
+        if numel >= SLICE_NUMEL:
+            yield batch
+            batch = []
+            numel = 0
+    if batch:
+        yield batch
+
+
+def _read_whole(buffer: EncodeBuffer) -> Share:
+    """Returns all elements of the source of ``buffer`` in memory, with their residuals."""
+    source = buffer.get_source()
+    span = (0, len(source.values))
+    loaded = Share(
+        source.codec,
+        source.read(span),
+        key=source.key,
+        seed=source.seed,
+        step=source.step,
+        rank=source.rank,
+        whole=buffer,
+        errors=source.get_residual(span),
+    )
+    loaded.gathers = buffer.gathers
+    return loaded
 
 
 def _select_spans(vector: torch.Tensor, spans: Sequence[Span]) -> torch.Tensor:
