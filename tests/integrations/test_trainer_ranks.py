@@ -289,6 +289,30 @@ def test_a_further_trainer_is_a_single_process():
     assert direct(run_machines, predict_with_further_trainer, (1, 1), {}) == [True, False]
 
 
+def gather_in_further_trainer(rank):
+    from transformers import Trainer, TrainerCallback
+
+    class Gathering(Trainer):
+        def compute_loss(self, model, inputs, *args, **kwargs):
+            copies = [torch.tensor([-1]) for _ in range(self.args.world_size)]
+            joined = torch.cat(copies)
+            dist.all_gather(copies, torch.tensor([rank]))
+            dist.all_gather_into_tensor(joined, torch.tensor([rank]))
+            seen.append((torch.cat(copies).tolist(), joined.tolist()))
+            return super().compute_loss(model, inputs, *args, **kwargs)
+
+    seen = []
+    trainer = make_trainer(False, TrainerCallback(), max_steps=1)
+    trainer.train()
+    if rank == 0:
+        Gathering(trainer.model, arguments(max_steps=1), None, trainer.train_dataset).train()
+    return seen
+
+
+def test_a_further_trainer_gathers_only_its_own_values():
+    assert direct(run_machines, gather_in_further_trainer, (1, 1), {}) == [[([0], [0])], []]
+
+
 def evaluate_in_other_ways(rank):
     from transformers import Trainer, TrainerCallback
 

@@ -160,7 +160,7 @@ class World(dist.ProcessGroup):
 
     def allgather(self, outputs: Sequence[_Tensors], inputs: _Tensors, opts: object = None) -> dist.Work:  # type: ignore[override]
         for copies, values in zip(outputs, inputs, strict=True):
-            is_single = self.serves_trainer and len(copies) == 1  # a Trainer's world_size is 1
+            is_single = self.serves_trainer and len(copies) == 1  # a further Trainer has a world_size of 1
             if is_single or self.is_alone or _is_ddp_being_built():
                 for copy in copies:
                     copy.copy_(values)
