@@ -119,10 +119,11 @@ class Run(Attachment):
                 "attach: SyncBatchNorm makes all ranks communicate in every step; use BatchNorm, whose "
                 "statistics local SGD averages"
             )
-        if self.has_extra_steps and self.states:
+        if self.states and (self.has_extra_steps or self.members is not None):
+            option = "extra_steps" if self.has_extra_steps else "members"
             raise ValueError(
-                "attach: extra_steps works with one trained model, got a second; prepare them together as a "
-                "torch.nn.ModuleDict, or leave extra_steps out"
+                f"attach: local SGD with {option} takes one trained model, got a second; prepare them "
+                f"together as a torch.nn.ModuleDict, or leave {option} out"
             )
         self.site = sharded.find_site_group(model)
         if self.members is None:
