@@ -168,7 +168,7 @@ def _calibrate_gan(arguments: list[str]) -> int:
 
     description = """Simulate some rounds of AC-GAN on links of each rate, and show the codecs that
 `dance train --codec auto` chooses there, the time of a round, and its speed-up over no compression. The
-simulation has no lag, which hides a part of that time in real runs. Other flags are those of `dance train`:
+simulation has no --acgan.pipeline, which hides a part of that time. Other flags are those of `dance train`:
 data, networks, number of D-Nodes, and --compute for another machine's time.
 
 examples:

@@ -35,18 +35,13 @@ class Recipe:
 
 
 def _ac_gan(config: RunConfig, _epoch: int) -> Recipe:
-    """A lag follows the links as the codec auto does; without both, the seed determines the result.
-
-    Weighted feedback needs all verdicts on one batch, and so has no lag.
-    """
-    adapts = "auto" in (config.codec, *config.codecs.values())
-    takes_lag = adapts and config.acgan.feedback_weights == "mean"
+    no_lag = 0 if config.topology is None else None  # None awaits the gossip, in the paper's order
     topology = config.graph() or (None if config.acgan.sectors else "hub")
     period = config.acgan.period or (_PAINTER_PERIOD if config.paints else None)
     return Recipe(
         method="ac-gan",
         layout="model-parallel",
-        pipeline="auto" if takes_lag else 0 if config.topology is None else None,  # None: the paper's order
+        pipeline="auto" if config.acgan.pipeline else no_lag,
         every=NEVER if config.acgan.sectors else period,
         topology=topology,
     )

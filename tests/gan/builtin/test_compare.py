@@ -131,6 +131,7 @@ def test_the_race_is_real_and_equal_for_all_until_flags_change_it() -> None:
     runs = plan()
     assert Counter(run.algorithm for run in runs) == {"ac-gan": 1, "md-gan": 2, "fl-gan": 2}
     assert [run.codec == "none" and not run.sectors for run in runs] == [False] * 3 + [True] * 2
+    assert [run.acgan.pipeline for run in runs] == [True] + [False] * 4
     [(simulate, links, seconds, *_)] = {
         (run.simulate, run.links, run.virtual_seconds, run.partition, run.g_widths, run.batch_size)
         for run in runs

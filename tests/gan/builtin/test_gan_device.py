@@ -48,7 +48,7 @@ RUNS = {
         mirror=True,
         augment=("colour", "shift", "cutout"),
     ),
-    "sectors": replace(SHORT["ring"], topology=None, acgan=AcganConfig(sectors=True)),
+    "centred sectors": replace(SHORT["ring"], topology=None, acgan=AcganConfig(sectors=True), centring=0.8),
     "weighted by shares": replace(SHORT["hub"], acgan=AcganConfig(feedback_weights="ua")),
     "gradient penalty": replace(SHORT["md-gan"], loss="wgan-gp"),
     "several generators": replace(SHORT["md-gan"], mixture=3),

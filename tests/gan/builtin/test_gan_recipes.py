@@ -86,6 +86,13 @@ def test_weights_that_cannot_work_are_refused(scheme: Any, changes: dict[str, An
         validate(replace(BASE, acgan=AcganConfig(feedback_weights=scheme), **changes))
 
 
+@pytest.mark.parametrize("changes", [{"layout": "data-parallel"}, {"feedback_weights": "f2u"}], ids=str)
+def test_a_pipeline_is_refused_where_no_samples_can_be_ordered_ahead(changes: dict[str, Any]) -> None:
+    acgan = AcganConfig(pipeline=True, feedback_weights=changes.get("feedback_weights", "mean"))
+    with pytest.raises(ValueError, match=r"--acgan.pipeline: .*; use "):
+        validate(replace(BASE, acgan=acgan, layout=changes.get("layout", BASE.layout)))
+
+
 @pytest.mark.parametrize(("round_ms", "codec"), [(1.0, "eden:bits=3"), (1000.0, "int8")])
 def test_auto_takes_the_finest_codec_that_fits_into_the_round(round_ms: float, codec: str) -> None:
     """At 1 Mbit/s, 10,000 weights take 30 ms with 3 bits, and 80 ms with 8."""
@@ -148,7 +155,7 @@ SWITCHES = AcganConfig(sync_period=2, switch_after=6, switch_above=-1e9)
         ({"layout": "adaptive", "acgan": replace(SWITCHES, switch_above=1e9)}, None),
         ({}, None),
         ({"g_nodes": 2, "acgan": AcganConfig(feedback_weights="f2a")}, None),
-        ({"topology": "ring", "mixture": 2}, None),
+        ({"topology": "ring", "mixture": 2, "centring": 0.8}, None),
         ({"algorithm": "md-gan", "loss": "d2gan"}, None),
         ({"algorithm": "gossip-gan", "augment": ("shift",)}, None),
     ],
@@ -165,6 +172,14 @@ def test_a_run_in_parts_has_the_bits_of_a_whole_one(
     assert torch.equal(*(load_generator(config.folder).sample(4) for config in (part, whole)))
     summary = json.loads((part.folder / "summary.json").read_text())
     assert (summary["rounds"], summary.get("switched")) == (12, switched)
+
+
+@pytest.mark.parametrize(("pipeline", "lag"), [(False, 0), (True, "auto")])
+@pytest.mark.parametrize("codec", [None, "auto"])
+def test_a_lag_is_taken_on_request_whatever_the_codec(codec: str | None, pipeline: bool, lag: object) -> None:
+    """A lag teaches less in each round, so a codec must not bring one."""
+    config = replace(BASE, codec=codec, acgan=AcganConfig(pipeline=pipeline))
+    assert choose_recipe(config, [20] * 3).pipeline == lag
 
 
 def build_normalized(_shape: object) -> nn.Module:

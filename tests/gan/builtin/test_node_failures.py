@@ -72,10 +72,12 @@ def _find_saved_round(folder: Path) -> int:
     return max(map(checkpoint.round_of, checkpoint.rounds(folder, 0)), default=0)
 
 
-@pytest.mark.parametrize("algorithm", ["ac-gan", "experts"])
+@pytest.mark.parametrize(
+    "algorithm", ["ac-gan", "ac-gan --acgan.pipeline --centring 0.8 --links 100mbit,20ms", "experts"]
+)
 @pytest.mark.sampled(1)
 def test_the_launcher_brings_back_the_hub_and_all_d_nodes(algorithm: str, tmp_path: Path) -> None:
-    with _train("--algorithm", algorithm, "--rounds", "100000", "--out", str(tmp_path)) as process:
+    with _train("--algorithm", *algorithm.split(), "--rounds", "100000", "--out", str(tmp_path)) as process:
         for lost_nodes in ([], [0], [1, 2]):
             for node in lost_nodes:
                 _signal_node(node, signal.SIGKILL)

@@ -12,7 +12,7 @@ import pytest
 
 from dance import cli
 from dance.cli.help import describe_default
-from dance.gan import ExpertsConfig, FlganConfig, MdganConfig, RunConfig, run
+from dance.gan import AcganConfig, ExpertsConfig, FlganConfig, MdganConfig, RunConfig, run
 from dance.gan.builtin.config import ALGORITHMS
 from dance.gan.builtin.config.settings import IGNORED, OWN_SETTINGS, REFUSED
 from dance.gan.builtin.launch.resolving import Images, resolve
@@ -80,6 +80,7 @@ def test_the_algorithm_is_the_first_that_fits_and_the_reason_names_the_flag(
         ({"algorithm": "gaussians", "rounds": 500}, ["--rounds"]),
         ({"epsilon": 1.0, "g_learning_rate": 0.1}, ["--g-learning-rate"]),
         ({"codec": "int8", "codecs": {"image": "fp16"}, "round_ms": 5.0}, ["--codecs", "--round-ms"]),
+        ({"acgan": AcganConfig(pipeline=True), "simulate": True}, ["--acgan.pipeline"]),
         ({"channels": 8, "gradient_penalty": 1.0}, ["--channels", "--gradient-penalty"]),
         ({"generator": "dcgan", "channels": 8, "g_widths": (8,), "d_widths": (8,)}, ["--g-widths"]),
     ],

@@ -25,6 +25,7 @@ SETTINGS: dict[str, Any] = {
 }
 _EQUIPPED = {"codec": "auto", "sectors": True, "centring": 0.8}
 _PUBLISHED = {"codec": "none"}
+_PIPELINED = {"acgan.pipeline": True, "acgan.sectors": True}
 
 
 def _enter(
@@ -39,7 +40,7 @@ def _enter(
 # gossip only harmed AC-GAN, and swaps MD-GAN. FL-GAN is evaluated right after its averages, which alone
 # change its hub's generator. An evaluation costs each method over a second, so all have three.
 METHODS = (
-    _enter("AC-GAN", (0.008, 0.008), [20, 55, 110], _EQUIPPED | {"acgan.sectors": True}),
+    _enter("AC-GAN", (0.008, 0.008), [20, 55, 110], _EQUIPPED | _PIPELINED),
     _enter("MD-GAN", (0.025, 0.008), [10, 25, 50], _EQUIPPED | {"mdgan.period": 0}),
     _enter("FL-GAN", (0.02, 0.008), [48, 144, 300], _EQUIPPED | {"flgan.period": 12, "codec": "eden:bits=1"}),
     _enter("MD-GAN as published", (0.025, 0.008), [6, 12, 18], _PUBLISHED | {"mdgan.period": 0}),

@@ -190,7 +190,7 @@ class RunConfig:
     """Apply R1 every N rounds, scaled by N (lazy regularisation)."""
     centring: Decay = 0.0
     """Share of the mean over a batch that is taken out of the feedback. With 0.8, small networks begin to
-    learn much faster, above all under the lag of --codec auto."""
+    learn much faster, above all under --acgan.pipeline."""
     ema: Decay = 0.995
     """Decay per round of the generator's moving average, which is evaluated; 0 evaluates the raw weights."""
     timeout: Positive = 1800.0

@@ -115,9 +115,12 @@ class AcganConfig:
 
     sectors: bool = False
     """In the model parallel layout, use --sectors, and send no discriminators."""
+    pipeline: bool = False
+    """Let the D-Nodes order their samples some rounds ahead, as the links require. Rounds then take less
+    time, but teach less, and the seed does not determine the result."""
     period: PositiveInt | None = None
     """Rounds between two averages or gossips of the discriminators (H). By default the hub averages in every
-    round, and the gossip of --topology suits the links under --codec auto."""
+    round, and the gossip of --topology suits the links under --acgan.pipeline."""
     feedback_weights: Weights = "mean"
     """How the hub weights the feedback of the D-Nodes (docs/train.md). All schemes but mean
     send every D-Node the same images."""

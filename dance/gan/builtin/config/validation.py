@@ -211,12 +211,16 @@ def _list_acgan_rules(config: RunConfig) -> Iterator[_Rule]:
     if config.layout == "data-parallel":
         reason = "data parallel workers average through the hub; use --algorithm gossip-gan, or drop it"
         yield "topology", config.topology, reason
+        reason = "data parallel workers order no samples; use --layout model-parallel, or drop it"
+        yield "acgan.pipeline", config.acgan.pipeline, reason
     if weights != "mean":
         reason = (
             f"{weights} weighs one logit per D-Node, and d2gan has two; use another --loss or weights mean"
         )
         yield "acgan.feedback_weights", config.loss == "d2gan", reason
         yield "centring", config.centring, f"under {weights} the hub makes the feedback; use weights mean"
+        reason = f"{weights} needs all verdicts on one batch; use weights mean, or drop it"
+        yield "acgan.pipeline", config.acgan.pipeline, reason
     if weights in ("f2a", "ua"):
         problem = f"{weights} reads logits as odds, which those of {config.loss} are not"
         reason = f"{problem}; use --loss non-saturating, or weights f2u or gman"

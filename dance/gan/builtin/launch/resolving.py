@@ -286,6 +286,8 @@ def list_ineffective_settings(config: RunConfig, among: Collection[str] | None =
         elif owners and group not in OWN_SETTINGS[config.algorithm]:
             alternatives = " or ".join(owners)
             yield f"{flag} has no effect in {config.algorithm}; drop it, or use --algorithm {alternatives}"
+        elif name == "acgan.pipeline" and config.simulate:
+            yield f"{flag} has no effect: a simulation has no lag; drop it, or --simulate"
         elif name in IGNORED.get(config.algorithm, ()):
             yield f"{flag} has no effect in {config.algorithm}; drop it"
         elif prerequisite is not None and not prerequisite.is_met(config):
