@@ -11,7 +11,7 @@ placement      `Placement`: the process groups
 auto           `TunedRounds`: extends the loop for ``every="auto"``, with the measurements of a `Tuner`
 extra_steps    `ExtraStepRounds`: extends the loop for ``extra_steps``
 script_calls   `DeadlockGuard`: finds a collective of the script that extra steps have left without a partner
-replica        `LocalReplica`: wraps the loop for ``members``, with `receipts`
+replica        `LocalReplica`: wraps the loop for ``members``, with `receipts` and `hand_count`
 learning_rate  `RateScale`: hooks on the inner optimizers, for ``scale_lr``
 swaps          `SwapWatcher`: notices weights that the program has put in, such as a moving average
 realign        makes the ranks agree again after layers were added, replaced or loaded

@@ -256,7 +256,7 @@ class ExtraStepRounds(Rounds):
             self._has_warned = True
             warnings.warn(
                 "local_sgd: this rank has stopped to average, while others train on with their data alone. "
-                "With extra_steps, let local.steps end your loop",
+                "With extra_steps, let your loop count only the steps after which is_late is False",
                 stacklevel=1,
             )
 

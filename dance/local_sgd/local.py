@@ -386,12 +386,18 @@ class LocalSGD(HasRankState):
 
         With ``members`` it jumps to the step of the others when a node returns.
         """
-        return self._rounds.schedule.steps
+        return self._read_schedule().steps
 
     @property
     def round(self) -> int:
         """The number of completed rounds."""
-        return self._rounds.schedule.round
+        return self._read_schedule().round
+
+    def _read_schedule(self) -> Schedule:
+        """Returns the counters of the run, and notes that the loop follows them."""
+        if self._replica is not None:
+            self._replica.hand_count.steps_since_read = 0
+        return self._rounds.schedule
 
     @property
     def in_sync(self) -> bool:
@@ -406,6 +412,8 @@ class LocalSGD(HasRankState):
 
         Do not count such a step, and skip schedulers, checkpoints and collectives after it.
         """
+        if self._replica is not None:
+            self._replica.hand_count.reads_is_late = True
         return self._rounds.is_late()
 
     @property
@@ -428,7 +436,7 @@ class LocalSGD(HasRankState):
             machines ``link_is_lower_bound``, ``round_trip_s`` and ``packet_loss`` are the kernel's figures.
         """
         rounds = self._rounds
-        stats = collect_stats(rounds.schedule, rounds.shared, rounds.costs)
+        stats = collect_stats(self._read_schedule(), rounds.shared, rounds.costs)
         stats["lr_scale"] = 1.0
         if self._scale is not None and self._scale.optimizers:
             stats["lr_scale"] = max(self._scale.factor(optimizer) for optimizer in self._scale.optimizers)

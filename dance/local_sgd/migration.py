@@ -13,7 +13,7 @@ from dance.local_sgd.tuner_state import load_choice
 
 _RETIRED_ATTRIBUTES = (
     *("_group", "_given", "_hierarchical", "_least", "_wait_s", "_start_vector"),
-    *("decay", "_origin", "_warned", "_has_ddp", "_told_unsent", "_told_waiting", "_whole_tensors"),
+    *("decay", "_origin", "_warned", "_has_ddp", "_told_unsent", "_told_waiting"),
 )
 
 
@@ -33,6 +33,7 @@ def convert_snapshot(entries: Mapping[str, Any], every: int) -> dict[str, Any]:
         "landed": entries["round"],
         "trained": [],
         "frozen": [],
+        "whole_tensors": True,
         "folded": False,
         "shard": None,
         "weights": {"digests": {}},
@@ -73,11 +74,11 @@ def convert_tuner_state(state: Mapping[str, Any], arguments: list[object]) -> An
 
 
 def convert_pickle(attributes: Mapping[str, Any]) -> dict[str, Any]:
-    """Version 0.2 did not keep the module. Its copies skip the first checks."""
+    """Version 0.2 did not keep the module, and never split a tensor. Its copies skip the first checks."""
     state = {key: value for key, value in attributes.items() if key not in _RETIRED_ATTRIBUTES}
     if isinstance(state.get("_resuming"), Resumed):
         state["_resuming"] = state["_resuming"].saved
     if isinstance(state["_model"], ModelTensors):
         model = TrackedModel(source=(), tensors=state["_model"], statistics=state.pop("_buffers"))
-        state |= {"_model": model, "_checked": True}
+        state |= {"_model": model, "_whole_tensors": True, "_checked": True}
     return state

@@ -26,6 +26,7 @@ _SCHEDULE_KEYS = {
     "delay": "delay",
     "round": "round",
     "steps_in_round": "_since",
+    "whole_tensors": "_whole_tensors",
     "extra_steps": "_extra_steps",
     "extra_steps_taken": "_extra_taken",
     "lockstep": "_in_lockstep",

@@ -28,6 +28,7 @@ from dance.distributed.members import Members
 from dance.distributed.recovery import Recovery, Roster, lacking, take_finite, transfer
 from dance.errors import NonFiniteError, PeerError
 from dance.local_sgd import snapshot
+from dance.local_sgd.hand_count import HandCount
 from dance.local_sgd.message import Message
 from dance.local_sgd.model import Tensors, TrackedModel
 from dance.local_sgd.receipts import Receipts
@@ -83,6 +84,7 @@ class LocalReplica:
 
     def __init__(self, rounds: Rounds, recovery: Recovery, *, wait_s: float) -> None:
         self.recovery = recovery
+        self.hand_count = HandCount()
         self._rounds = rounds
         self._schedule = rounds.schedule
         self._shared = rounds.shared
@@ -102,14 +104,20 @@ class LocalReplica:
 
     def step(self) -> bool:
         """Counts an inner step; returns whether a round has ended."""
-        round_before = self._schedule.round
+        schedule = self._schedule
+        round_before = schedule.round
+        steps_before = schedule.steps
         position = self._get_position()
         self._begin_call()
+        if self.hand_count.missed_steps > schedule.extra_steps:  # so many would lead far from the others
+            self._restore_weights()
         # Regrouping may move this node ahead. A further step could then be one beyond the end of the run.
-        while self._get_position() == position:
+        while self._get_position() == position and not self.hand_count.missed_steps:
             self._run_or_recover(self._rounds.step)
         self._finish_round()
-        return self._schedule.round != round_before
+        if schedule.extra_steps and not self._rounds.is_late():
+            self.hand_count.record_step(schedule.steps - steps_before, schedule.every)
+        return schedule.round != round_before
 
     def _get_position(self) -> tuple[int, int, int, bool]:
         """Returns a value that every step changes."""

@@ -19,6 +19,7 @@ class Schedule:
         extra_steps: The most steps that a rank takes, uncounted, while a message is late.
         extra_steps_taken: The number of those that this process has taken.
         lockstep: Whether all ranks must have taken equally many steps when they send.
+        whole_tensors: Whether parts always hold whole tensors, as in a run that began with version 0.2.
     """
 
     every: int
@@ -29,6 +30,7 @@ class Schedule:
     extra_steps: int = 0
     extra_steps_taken: int = 0
     lockstep: bool = False
+    whole_tensors: bool = False
     _cached_parts: list[Spans] = field(default_factory=list, compare=False, repr=False)
     _cache_key: object = field(default=None, compare=False, repr=False)
 
@@ -56,7 +58,7 @@ class Schedule:
 
         `even_parts` cuts tensors to get equal sizes, and `whole_parts` cuts only between tensors.
         """
-        divide = even_parts if may_split_tensors else whole_parts
+        divide = even_parts if may_split_tensors and not self.whole_tensors else whole_parts
         key = (slots, divide, spans)
         if key != self._cache_key:
             self._cached_parts = divide(spans, slots)

@@ -50,6 +50,7 @@ class _Snapshot(Progress, total=False):
     raw_bytes: int
     start: Tensors
     weights: _WeightsSummary
+    whole_tensors: bool  # whether delayed messages never split a tensor
     folded: bool  # whether the weights may hold encoding errors
     outer_optimizer: dict[str, Any]
     rank: int
@@ -65,6 +66,7 @@ def save(rounds: Rounds, *, with_message: bool = True) -> dict[str, Any]:
     After a message was left out or broken off, the ranks may disagree about the shared weights. The resumed
     run therefore begins with an uncompressed average.
     """
+    schedule = rounds.schedule
     shared = rounds.shared
     model = shared.model
     placement = shared.placement
@@ -82,6 +84,7 @@ def save(rounds: Rounds, *, with_message: bool = True) -> dict[str, Any]:
         "raw_bytes": placement.raw_bytes,
         "start": clone_tensors(shared.tensors),
         "weights": _describe_weights(rounds),
+        "whole_tensors": schedule.whole_tensors,
         "folded": shared.has_folded_errors,
         "outer_optimizer": deepcopy(shared.outer_optimizer.state_dict()),
         "rank": rank,
@@ -204,12 +207,14 @@ def _check_options(state: _Snapshot, shared: SharedModel) -> None:
 def _load_counters(rounds: Rounds, state: _Snapshot) -> None:
     """Loads how far the run has come."""
     rounds.resume(state)
+    schedule = rounds.schedule
+    schedule.whole_tensors = state["whole_tensors"]
 
     shared = rounds.shared
     shared.num_applied = int(state["landed"])
     shared.has_folded_errors = state["folded"]
     # Before their next message the ranks compare this, to detect snapshots of different moments.
-    shared.resume_point = (digest(shared.start.values), rounds.schedule.steps_in_round)
+    shared.resume_point = (digest(shared.start.values), schedule.steps_in_round)
 
     placement = shared.placement
     # Add the bytes with which this process has copied the model from rank 0 when it started.

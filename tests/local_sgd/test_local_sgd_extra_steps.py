@@ -91,7 +91,7 @@ def loops_that_count_extra_steps_still_end_with_one_model() -> None:
     if is_slow:
         local.sync()
     else:
-        with pytest.warns(UserWarning, match="let local.steps end"):
+        with pytest.warns(UserWarning, match="is_late is False"):
             local.sync()
     assert_equal_everywhere((model.weight.tolist(), local.round, local.stats()["steps"], local.in_sync))
     assert (WORLD * (model.weight[0] - START) / CHANGE).tolist() == pytest.approx([1, 1, 13], rel=1e-5)

@@ -187,12 +187,12 @@ def test_a_fault_in_the_last_message_leaves_one_model(ending: str) -> None:
         assert run.next(0, 1) == [12.0, 12.0]
 
 
-def miss_steps(port: int, node: int, say: Say, hear: Hear) -> None:
+def miss_steps(by_hand: bool, port: int, node: int, say: Say, hear: Hear) -> None:
     """Node 1 is left out from step 5 to step 25."""
     model, members = make_node(port, node)
     local = LocalSGD(model, every=2, delay=1, extra_steps=2, members=members)
     count = 0
-    while local.steps < 40:
+    while (count if by_hand else local.steps) < 40:
         model.weight.data += 1.0
         local.step()
         if local.is_late:
@@ -215,8 +215,9 @@ def miss_steps(port: int, node: int, say: Say, hear: Hear) -> None:
     hear()
 
 
-def test_loops_end_at_the_same_step_after_an_outage() -> None:
-    with nodes(miss_steps, 0, 1) as run:
+@pytest.mark.parametrize("by_hand", [True, False])
+def test_loops_end_at_the_same_step_after_an_outage(by_hand: bool) -> None:
+    with nodes(partial(miss_steps, by_hand), 0, 1) as run:
         assert run.next(1) == ["pauses"]
         run.tell(None, 0)
         assert run.next(0) == ["waits"]
@@ -224,7 +225,7 @@ def test_loops_end_at_the_same_step_after_an_outage() -> None:
         assert run.next(0) == [(40, 40)]
         [(steps, count)] = run.next(1)
         assert steps == 40
-        assert count in (21, 22)  # it may take step 6 before it notices
+        assert count in ((40,) if by_hand else (21, 22))  # it may take step 6 before it notices
 
 
 def block_in_a_collective(has_members: bool, port: int, node: int, say: Say, hear: Hear) -> None:
