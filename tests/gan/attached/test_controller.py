@@ -8,7 +8,7 @@ import pytest
 
 from dance.bandwidth import LinkEstimate, Trace
 from dance.gan import Adaptive
-from dance.gan.attached.base.codecs import count_bits
+from dance.gan.attached.base.codecs import LIMITS, count_bits
 from dance.gan.attached.coding.tally import Load
 from dance.gan.attached.links.controller import (
     Budget,
@@ -171,6 +171,7 @@ class Matched:
 
     def __init__(self, numel=40_000):
         self.bits = 0.0
+        self.least_bits = round(2500 / numel, 2)  # an eighth of the other bytes
         self._numel = numel
         self._budget = Budget()
         self._sender = Sender()
@@ -199,13 +200,13 @@ def test_a_slow_link_behind_a_token_bucket_is_rarely_overloaded():
 def test_a_faster_link_counts_at_once_unless_short_messages_have_overloaded_it(rates_mbps, numel):
     budget = Matched(numel)
     history = [budget.renew(mbps, numel / 8) for mbps in (*rates_mbps, 100, 100)]
-    assert history[1:] == [0, 3, 6]
+    assert history[1:] == [budget.least_bits, 3, 6]
 
 
 def test_shorter_steps_do_not_count_as_an_overloaded_link():
     budget = Matched()
     history = [budget.renew(mbps, 10_000, step_s) for mbps, step_s in [(2, 1.0), (1.5, 0.1), (100, 0.1)]]
-    assert history == [3, 0, 3]
+    assert history == [3, budget.least_bits, 3]
 
 
 def test_slower_steps_raise_a_budget_only_if_they_last():
@@ -217,7 +218,17 @@ def test_slower_steps_raise_a_budget_only_if_they_last():
 def test_a_budget_rises_gradually_falls_at_once_and_pays_for_the_rest_of_a_message():
     budget = Matched()
     history = [budget.renew(mbps, image_nbytes=20_000) for mbps in (100, 100, 100, 0.8, 0.1)]
-    assert history == [3, 6, 12, (800_000 / 8 - 8 * 2500) / 40_000, 0]
+    assert history == [3, 6, 12, (800_000 / 8 - 8 * 2500) / 40_000, budget.least_bits]
+
+
+@pytest.mark.parametrize("mbps", [0.1, 1, 10])
+def test_images_stay_fine_beside_weights_that_fill_the_link(mbps):
+    """The mean of the discriminators has 20,000 bytes, so a byte for each of 1,024 values adds only 5 %."""
+    budget, sender = Budget(), Sender()
+    for _ in range(4):
+        budget.renew(Direction(mbps, mbps, Load(21_024, 1024, 1024, 1024)), step_s=8e-6 * 21_024 / mbps)
+        choice = sender.choose("image", mbps, budget, 1024)
+    assert choice.packets == LIMITS["image"].fine
 
 
 def test_sites_share_twice_the_rate_of_the_fastest():

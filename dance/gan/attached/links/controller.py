@@ -102,8 +102,8 @@ class Budget:
         self._step_times_s.append(step_s)
         link_s = max(_MATCHED_SHARE * min(self._step_times_s), _MIN_LINK_S) * link.fair_mbps / link.mbps
         if load.matched_numel:
-            free_s = max(link_s, hidden_s) - link.time(load.nbytes - load.matched_nbytes)
-            value_s = max(free_s, 0.0) / load.matched_numel
+            other_s = link.time(load.nbytes - load.matched_nbytes)  # beside it, coarser images save little
+            value_s = max(max(link_s, hidden_s) - other_s, _MATCHED_SHARE * other_s) / load.matched_numel
         else:  # the safe codecs keep the quality of other tensors, so finer ones are worth less time
             value_s = link_s / 2 / load.numel
         self.value_s = float(f"{value_s:.3g}")  # it travels as text
