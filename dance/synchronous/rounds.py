@@ -181,9 +181,8 @@ class LiveRound(Round):
         if not self._is_recorded:
             return
         if request is not None and has_factors and not request.inputs[0].uncompressed:
-            assert request.errors is not None
             key = str(request.inputs[0].keys[0])
-            self._packets[key] = _quantize_in_place(tensors.pop(key), request.errors, len(self.nodes))
+            self._packets[key] = _quantize_in_place(tensors.pop(key))
         self._sums = {key: values.clone() for key, values in tensors.items()}
 
     @property
@@ -256,16 +255,14 @@ def read_table(table: Tensor, world: int) -> Tensor:
     return table.to(torch.int16).view(torch.float64).view(world, -1)
 
 
-def _quantize_in_place(values: Tensor, errors: Tensor, world: int) -> Packet:
+def _quantize_in_place(values: Tensor) -> Packet:
     """Returns a packet of a sum of factors, and replaces ``values`` by what it decodes to.
 
     A node that has missed the round gets only the packet. All nodes must step on the same bits, so those
-    that have the exact sum give it up. Each of the ``world`` adds its share of the loss to its ``errors``.
+    that have the exact sum give it up. That rounding is finer than the factors' own, and is not fed back.
     """
-    errors.add_(values.to(errors.device), alpha=1.0 / world)
     packet = encode(values.to(coding_device(values.device)), _FACTOR_SUM_CODEC, nonfinite="zero")
     _decode_into(values, packet)
-    errors.sub_(values.to(errors.device), alpha=1.0 / world)
     return packet
 
 

@@ -174,8 +174,9 @@ def list_faults(trigger, codec, habit):
     stats = script.state.stats()
     script.state.close()
     is_masked = habit in ("hook", "pruned")
+    is_rounded = is_masked or (trigger, codec) == ("members", LOW_RANK)  # its sums of factors are int8
     checks = {
-        f"errors of {errors.tolist()}": errors.max() < (INT8_ERROR if is_masked else ROUNDING),
+        f"errors of {errors.tolist()}": errors.max() < (INT8_ERROR if is_rounded else ROUNDING),
         "masked elements move": not is_masked or torch.equal(weights[0][~IS_KEPT], start[0][~IS_KEPT]),
         "too many bytes": stats["bytes_sent"] < stats["raw_bytes"] / (3 if is_masked else 8),
         "resumes differ": torch.equal(train_with_resumes(trigger, codec, habit), weights),
