@@ -95,8 +95,12 @@ class GroupMean(GradientMean, HasRankState):
         """Notes the GradScaler that steps the model. The steps that it has skipped have left no residuals."""
         scaler = find_stepping_scaler()
         if scaler is not None and scaler not in self._scalers and self.discards.list_names(optimizer):
-            self._scalers.add(scaler)
+            self.add_scaler(scaler)
             self.loss_scale = self.read_loss_scale()
+
+    def add_scaler(self, scaler: GradScaler) -> None:
+        """Follows ``scaler`` from the next pass on. Loaded residuals need that if it skips the first step."""
+        self._scalers.add(scaler)
 
     def read_loss_scale(self) -> float | None:
         return read_loss_scale(self._scalers)

@@ -75,7 +75,7 @@ class GradientMean:
         budget: By which "lowrank" divides its bits among the parameters.
         loss_scale: That of the residuals, if it is known.
         masked: The parameters whose gradients the script masks. They keep no residual: masks may change.
-        checked_names: Those that are no longer searched for pruned weights.
+        checked_names: Those that have been searched for pruned weights.
         fine_names: Those that need a fine codec in this pass. The set is replaced only if it changes.
     """
 

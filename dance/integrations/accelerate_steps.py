@@ -68,16 +68,15 @@ class StepTracker:
     def _after_step(self, optimizer: AcceleratedOptimizer) -> None:
         """Ends the training step of those models for which this step of ``optimizer`` completes one."""
         run = self._run
-        scaler = self._accelerator.scaler
         if not run.is_local:
-            run.end_step(scaler)
+            run.end_step()
             return
         ending_sgds = []
         for local, model in run.averaging.models.items():
             if self._record_step(optimizer, local, model):
                 ending_sgds.append(local)
         if ending_sgds:
-            run.end_step(scaler, ending_sgds)
+            run.end_step(ending_sgds)
         for local in ending_sgds:
             if self._stepped_optimizers[local]:  # the next step has begun
                 run.averaging.moved.add(local)

@@ -78,11 +78,10 @@ class DanceCallback(TrainerCallback):  # type: ignore[misc]
 
     def _end_step(self) -> None:
         """Tells the run of the trainer's step, and trains on while its message is late."""
-        scaler = self._trainer.accelerator.scaler
-        self._run.end_step(scaler)
+        self._run.end_step()
         while self._run.is_late:
             self._take_extra_step()
-            self._run.end_step(scaler)
+            self._run.end_step()
 
     def _take_extra_step(self) -> None:
         """Takes an optimizer step that the trainer's counters and its scheduler do not see."""

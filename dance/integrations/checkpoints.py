@@ -112,7 +112,7 @@ def resume(run: Run, rank_state: RankState | None, path: str | Path, parts: Trai
             "will differ from an uninterrupted one"
         )
     run.division.note_resume(gather_division_record(run, rank_state))
-    run.note_resume(parts.scaler)  # the loaded weights and loss scale must not count as changes
+    run.note_resume(parts.scaler)  # the loaded weights must not count as changes
 
 
 def gather_division_record(run: Run, rank_state: RankState | None) -> bool | None:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from torch.utils.data import DataLoader, DistributedSampler
 
 from dance.integrations import report
-from dance.integrations.lightning_checkpoints import Checkpointing, find_scaler
+from dance.integrations.lightning_checkpoints import Checkpointing
 from dance.integrations.lightning_metrics import StepMetrics
 from dance.integrations.lightning_steps import ExtraSteps
 from dance.integrations.module_alias import make_alias
@@ -170,9 +170,9 @@ class _Hooks:
             for logger in trainer.loggers:
                 logger.log_metrics(figures, step=trainer.fit_loop.epoch_loop._batches_that_stepped)
 
-    def _end_step(self, trainer: Trainer) -> None:
+    def _end_step(self, _trainer: Trainer) -> None:
         """Tells the run of an optimizer step."""
-        self._run.end_step(find_scaler(trainer))
+        self._run.end_step()
 
     def _end_run(self) -> None:
         """Ends the run, after ``on_train_end`` of all callbacks and of the module."""
@@ -236,12 +236,12 @@ class _LocalHooks(_Hooks):
     def _end_step(self, trainer: Trainer) -> None:
         """Tells the run of the step, trains on while its message is late, and stops if all ranks do."""
         run = self._run
-        run.end_step(find_scaler(trainer))
+        run.end_step()
         while self._extra_steps is not None and run.is_late:
             self._metrics.begin_batch()
             self._extra_steps.take_step()
             self._metrics.in_batch = False
-            run.end_step(find_scaler(trainer))
+            run.end_step()
         reason = run.poll_interruption()
         if reason == "stop" or run.done:
             trainer.should_stop = True

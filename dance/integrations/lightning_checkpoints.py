@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from lightning import Trainer
 
 
-def find_scaler(trainer: Trainer) -> GradScaler | None:
+def _find_scaler(trainer: Trainer) -> GradScaler | None:
     """Returns the trainer's gradient scaler, which only float16 training has."""
     return getattr(trainer.precision_plugin, "scaler", None)
 
@@ -157,7 +157,7 @@ class Checkpointing:
         trainer = self._trainer
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
         return checkpoints.TrainerParts(
-            optimizers=trainer.optimizers, scaler=find_scaler(trainer), others=schedulers
+            optimizers=trainer.optimizers, scaler=_find_scaler(trainer), others=schedulers
         )
 
     def _find_rank_file(self, checkpoint: str | Path) -> str:

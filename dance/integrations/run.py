@@ -21,6 +21,7 @@ from dance.distributed.groups.settings_check import GroupGather, gather_settings
 from dance.distributed.groups.timeouts import LostPeerError, describe_failure
 from dance.distributed.groups.torch_internals import PrefixStore, Store, get_store
 from dance.distributed.members import Members
+from dance.gradients.group_mean import GroupMean
 from dance.integrations import report, sharded
 from dance.integrations.agreement import Interruptions, Meetings
 from dance.integrations.attachment import Attachment
@@ -65,7 +66,6 @@ class Run(Attachment):
         self.division = Division(self.notices)
         self.averaging = Averaging(self.gather, self.notices)
         self._optimizers: list[torch.optim.Optimizer] = []  # for the look-ahead
-        self._loss_scale: float | None = None
         self._store_prefix = ""
         self._interruptions: Interruptions | None = None
         self._has_ended = False
@@ -219,9 +219,8 @@ class Run(Attachment):
         self._optimizers = []
         self.averaging.clear()
         self._setup_nbytes = 0
-        self._loss_scale = None
 
-    def end_step(self, scaler: GradScaler | None, local_sgds: Iterable[LocalSGD] | None = None) -> None:
+    def end_step(self, local_sgds: Iterable[LocalSGD] | None = None) -> None:
         """Ends an optimizer step, skipped or not, of all models or of those with these ``local_sgds``."""
         # If this block fails at this rank alone, later checkpoints do not wait for the peers.
         with self.averaging.emergencies.communicating():
@@ -229,20 +228,11 @@ class Run(Attachment):
                 for local in self._local_sgds if local_sgds is None else local_sgds:
                     self.averaging.forget_changes(local)
                     local.step()
-            elif scaler is not None:
-                self._follow_loss_scale(scaler.get_scale())
         if self.is_late:
             self.extra_steps += 1
         else:
             self.steps += 1
             self.averaging.count_step()
-
-    def _follow_loss_scale(self, loss_scale: float) -> None:
-        """Keeps the residuals of gradients in the scale of the next gradients."""
-        if self._loss_scale is not None and loss_scale != self._loss_scale:
-            for state in self.states:
-                state.rescale(loss_scale / self._loss_scale)
-        self._loss_scale = loss_scale
 
     def load_states(self, snapshots: Iterable[Mapping[str, Any]]) -> None:
         """Loads a snapshot into each of the `states`."""
@@ -272,7 +262,9 @@ class Run(Attachment):
         """Notes that a checkpoint was loaded."""
         for local in self._local_sgds:
             self.averaging.forget_changes(local)
-        self._loss_scale = None if scaler is None else scaler.get_scale()
+        for state in self.states:
+            if isinstance(state, GroupMean) and scaler is not None and scaler.is_enabled():
+                state.add_scaler(scaler)
 
     def sync(self) -> None:
         """Under local SGD, leaves all ranks with the same weights; all ranks call it."""
