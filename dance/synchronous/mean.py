@@ -35,7 +35,7 @@ from dance.synchronous.compression import FactorMessage, GradientCodec, LateMess
 from dance.synchronous.memory import find_affordable_bits
 from dance.synchronous.rounds import Round
 
-_MAX_IDLE_ROUNDS = 64  # without any gradient, after which a parameter is no longer sent
+_MAX_IDLE_ROUNDS = 64  # without any gradient, after which a parameter stops travelling
 _MASK_UNIT = 1 << 12  # lets one float32 of the tally hold two counts of ranks
 
 

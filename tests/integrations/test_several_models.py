@@ -78,6 +78,16 @@ def test_both_models_train_and_resume_on_the_data_of_all_ranks(name: str) -> Non
         assert rank.found == pytest.approx(train_alone(), abs=ROUNDING)
 
 
+def train_to_the_end(accelerator, first, second, optimizers, node, steps):
+    for step in steps:
+        accelerator.backward(compute_loss(first, second, node, step))
+        for optimizer in optimizers:
+            optimizer.step()
+            optimizer.zero_grad()
+    accelerator.end_training()
+    return weights(first) + weights(second)
+
+
 def train_with_members(node: int) -> list[float]:
     from accelerate import Accelerator
 
@@ -85,13 +95,7 @@ def train_with_members(node: int) -> list[float]:
     accelerator = Accelerator(cpu=True)
     attached = attach(accelerator, members=members, **LINES["gradients"])
     first, second, *optimizers = accelerator.prepare(*build(seed=node))
-    for step in attached.steps(STEPS):
-        accelerator.backward(compute_loss(first, second, node, step))
-        for optimizer in optimizers:
-            optimizer.step()
-            optimizer.zero_grad()
-    accelerator.end_training()
-    return weights(first) + weights(second)
+    return train_to_the_end(accelerator, first, second, optimizers, node, attached.steps(STEPS))
 
 
 def test_both_models_train_with_members() -> None:
@@ -111,13 +115,7 @@ def average_with_members(node: int, *, are_joined: bool) -> list[float]:
             accelerator.prepare(first, second, *optimizers)
         return []
     _, *optimizers = accelerator.prepare(nn.ModuleDict({"first": first, "second": second}), *optimizers)
-    for step in range(STEPS):
-        accelerator.backward(compute_loss(first, second, node, step))
-        for optimizer in optimizers:
-            optimizer.step()
-            optimizer.zero_grad()
-    accelerator.end_training()
-    return weights(first) + weights(second)
+    return train_to_the_end(accelerator, first, second, optimizers, node, range(STEPS))
 
 
 def test_local_sgd_with_members_refuses_a_second_model_and_its_remedy_works() -> None:

@@ -143,13 +143,15 @@ def step_the_optimizers_in_turn(script):
     script.check_steps(STEPS - 1)
 
 
-def skip_one_step(script):
+def skip_one_step(script, scale_factor=None):
     for step in script.steps():
         script.backward(2 * script.unwanted if step == 1 else script.wanted)
         if step == 1:
             script.net.zero_grad()
         else:
             script.step()
+        if step == 1 and scale_factor and hasattr(script.state, "rescale"):
+            script.state.rescale(scale_factor)
     assert (script.measure(script.unwanted).abs() < CHANCE * STEPS).all()
 
 
@@ -169,15 +171,7 @@ def overflow_in_a_later_pass(script):
 
 
 def skip_one_step_and_report_a_scale(script):
-    for step in script.steps():
-        script.backward(2 * script.unwanted if step == 1 else script.wanted)
-        if step == 1:
-            script.net.zero_grad()
-        else:
-            script.step()
-        if step == 1 and hasattr(script.state, "rescale"):
-            script.state.rescale(0.99)
-    assert (script.measure(script.unwanted).abs() < CHANCE * STEPS).all()
+    skip_one_step(script, scale_factor=0.99)
 
 
 def keep_copies_of_cleared_gradients(script):
