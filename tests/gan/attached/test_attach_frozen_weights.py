@@ -104,8 +104,8 @@ def test_local_sgd_moves_a_layer_only_while_some_site_trains_it():
     assert [bool(change.any()) for change in first.diff(dim=0)] == [False, True, False, True]
 
 
-def freeze_after_training(rank):
-    """Returns by how much a layer has moved while it was frozen, for each way of sharing."""
+def freeze_after_training(rank, freezing_ranks):
+    """Returns whether a layer has moved after step 8, for each way of sharing."""
     changes = {}
     for name, options in {"gossip": {}, "mean": {"topology": "hub"}, "swap": {"method": "md-gan"}}.items():
         torch.manual_seed(rank)
@@ -115,15 +115,17 @@ def freeze_after_training(rank):
         layer = discriminator[0]
         for _, fake in gan.samples(range(16), inputs=lambda _, gan=gan: gan.randn(8, 4)):
             if gan.step == 8:
-                layer.requires_grad_(False)
+                layer.requires_grad_(rank not in freezing_ranks)
                 frozen = layer.weight.detach().clone()
             descend(d_adam, d_loss(discriminator(torch.randn(8, 6) + rank), discriminator(fake.detach())))
             descend(g_adam, -discriminator(fake).mean())
         gan.close()
-        changes[name] = float((layer.weight - frozen).abs().max())
+        changes[name] = not torch.equal(layer.weight, frozen)
     return changes
 
 
 @pytest.mark.processes
-def test_a_layer_that_is_frozen_after_some_training_keeps_its_values():
-    assert run_ranks(freeze_after_training, 2) == [{"gossip": 0.0, "mean": 0.0, "swap": 0.0}] * 2
+@pytest.mark.parametrize("freezing_ranks", [(0, 1), (1,)])
+def test_a_layer_that_is_frozen_after_some_training_keeps_its_values(freezing_ranks):
+    for rank, has_moved in enumerate(run_ranks(freeze_after_training, 2, freezing_ranks)):
+        assert has_moved == dict.fromkeys(["gossip", "mean", "swap"], rank not in freezing_ranks)

@@ -67,7 +67,8 @@ class Swap(Sharing):
             if any(values.shape != shapes.get(index) for index, values in arrived.items()):
                 raise ValueError("its weights are of another discriminator")
             for index, values in arrived.items():
-                weights.assign([self._parameters[index]], values)
+                if self.is_trained(self._parameters[index]):
+                    weights.assign([self._parameters[index]], values)
 
     def state_dict(self) -> Mapping[str, Any] | None:
         return {"sites": self._sites, "num_swaps": self._num_swaps} if self._is_lock_step else None
