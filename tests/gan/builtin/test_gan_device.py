@@ -241,6 +241,18 @@ def test_the_engine_trains_on_gpus_with_the_bits_of_the_cpu(name: str, tmp_path:
     torch.testing.assert_close(on_gpu, on_cpu, rtol=0, atol=0)
 
 
+@pytest.mark.slow
+def test_a_pipeline_trains_on_gpus(tmp_path: Path) -> None:
+    """Its lag depends on timing, so the bits may differ from the CPU's."""
+    simulated_gpu.require()
+    config = replace(RUNS["hub"], d_nodes=2, partition="iid", simulate=False, compute=None)
+    config = replace(config, acgan=AcganConfig(pipeline=True), links="100mbit,20ms")
+    assert run_ranks(train_at_rank, 3, config, tmp_path) == [[]] * 3
+    generator = load_generator(tmp_path / "cud")
+    assert generator.round == config.rounds
+    assert generator.sample(4).isfinite().all()
+
+
 @pytest.mark.skipif(torch.cuda.is_available(), reason="this machine has a GPU")
 def test_a_gpu_that_is_not_there_is_refused_with_the_remedy() -> None:
     assert node_device(RunConfig(device="auto")) == torch.device("cpu")
