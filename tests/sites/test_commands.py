@@ -25,6 +25,17 @@ from dance.gan import load_generator
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 PROGRAMS = str(Path(__file__).with_name("joined_programs.py"))
+IS_INTERRUPTED = """
+import importlib, os, signal, time
+
+def interrupt(*_):
+    os.kill(os.getppid(), signal.SIGINT)
+    time.sleep(1000)
+
+if "RANK" in os.environ:
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
+    {statement}
+"""
 
 
 def find_free_port() -> int:
@@ -215,6 +226,26 @@ def test_a_late_site_and_a_killed_rank_are_told_why(sites: Sites, monkeypatch: p
     assert sites.codes("a", "hub") == [1, 1]
     assert "signal 14 (Alarm clock)" in log("a")
     assert "memory" not in logs()
+
+
+@pytest.mark.parametrize(
+    "statement",
+    ["interrupt()", "importlib.import_module('dance.gan.builtin.run')._read_data = interrupt"],
+    ids=["importing", "meeting"],
+)
+def test_ctrl_c_at_the_hub_before_the_first_round_ends_its_sites(
+    sites: Sites, monkeypatch: pytest.MonkeyPatch, statement: str
+) -> None:
+    main(["invite", sites.address, "a"])
+    sites.train("a")
+    Path("code").mkdir()
+    Path("code/sitecustomize.py").write_text(IS_INTERRUPTED.format(statement=statement))
+    monkeypatch.setenv("PYTHONPATH", "code")
+    sites.train("hub", "--algorithm", "ac-gan", images=0)
+    hub_code, site_code = sites.codes("hub", "a")
+    assert hub_code == 130, logs()
+    assert site_code != 0, logs()
+    assert "was stopped before the training began" in log("a")
 
 
 def test_secure_sums_with_a_hub_that_has_images(sites: Sites) -> None:

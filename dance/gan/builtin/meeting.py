@@ -209,6 +209,8 @@ class RunMeeting(Meeting):
             if has_failed or (is_alone and self._stop.is_requested):
                 self._stop.abort()
             elif should_stop:
+                if not self._stop.is_requested and self.read("begun") is None and not self._shares_terminal:
+                    say("another node was stopped before the training began; repeat this command")
                 with self._lock:  # From now on `rounds_done` stays as it is.
                     self._stop.request()
                 self.post("stop", b"yes")
