@@ -111,6 +111,10 @@ class Injector:
         if fault.moment != "last step":
             run.await_epoch(run.nodes)
             return
+        if fault.victim == self._leader:  # It may have the last feedback, and then ends without its sites.
+            run.await_reports([fault.victim], "finished")
+            run.await_reports(run.nodes, "told", "finished")
+            return
         run.await_reports(set(run.nodes) - self._away_nodes, "finished")
         if self._script.method in PIPELINED_METHODS:
             # Its sites end before the hub, so a victim may have the last work, and may offer to resume.

@@ -215,7 +215,10 @@ class _Trainer:
                     _descend(d_optimizer, torch.cat([discriminator(real) - 1, discriminator(fake.detach())]))
                     _descend(self._optimizer, discriminator(fake) - 1)
                 # The sites of a pipeline may leave before the hub has applied their last feedback.
-                if gan.has_data and not (is_pipelined and self._script.get_end_file(gan.epoch).exists()):
+                is_unfinished = is_pipelined and self._script.get_end_file(gan.epoch).exists()
+                # A late site that the others have overtaken has their step already, and saves nothing.
+                has_saved = (self._disk / f"gan-step-{gan.step:08}").exists()
+                if gan.has_data and has_saved and not is_unfinished:
                     self.report("saved", gan.epoch, gan.step, gan.stats()["nodes"])
         self.report("finished", gan.epoch, gan.step)
 
