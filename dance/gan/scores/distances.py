@@ -91,16 +91,22 @@ def _neighbour_radii(points: Tensor, k: int) -> Tensor:
 
 def _kid(reals: Tensor, fakes: Tensor) -> Tensor:
     """Returns the unbiased squared MMD of a cubic kernel. That of torchmetrics needs sets of equal size."""
-    mean_between = _sum_kernel(reals, fakes) / (len(reals) * len(fakes))
-    return _mean_kernel_within(reals) + _mean_kernel_within(fakes) - 2 * mean_between
+    return _mean_kernel_within(reals) + _mean_kernel_within(fakes) - 2 * _mean_kernel_between(reals, fakes)
 
 
-def _sum_kernel(x: Tensor, y: Tensor) -> Tensor:
-    sums = [(block @ y.T / x.shape[1]).add_(1).pow_(3).sum() for block in torch.split(x, _KERNEL_ROWS)]
-    return torch.stack(sums).sum()
+def _mean_kernel_between(x: Tensor, y: Tensor) -> Tensor:
+    sums = [_compute_kernel(block, y).sum() for block in torch.split(x, _KERNEL_ROWS)]
+    return torch.stack(sums).sum() / (len(x) * len(y))
 
 
 def _mean_kernel_within(points: Tensor) -> Tensor:
-    """Returns the mean of the kernel over all pairs of two different points."""
-    diagonal = (points.square().mean(1) + 1) ** 3
-    return (_sum_kernel(points, points) - diagonal.sum()) / (len(points) * (len(points) - 1))
+    """Returns the mean over all pairs of two different points. The kernel is symmetric, so half will do."""
+    sums = []
+    for start in range(0, len(points), _KERNEL_ROWS):
+        kernel = _compute_kernel(points[start : start + _KERNEL_ROWS], points[start:])
+        sums.append(kernel.triu_(1).sum())
+    return torch.stack(sums).sum() / math.comb(len(points), 2)
+
+
+def _compute_kernel(x: Tensor, y: Tensor) -> Tensor:
+    return (x / x.shape[1] @ y.T).add_(1).pow_(3)

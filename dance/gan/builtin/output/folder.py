@@ -6,7 +6,7 @@ KeyboardInterrupt inside `stop.allow_interruption()`.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
@@ -192,18 +192,22 @@ class RunFolder:
         if classifier is None:
             return
         with self._stop.allow_interruption():
-            evaluation = self._score(Scorer(classifier), generator, raw=False)
-            raw = self._score(Scorer(classifier), generator, raw=True) if generator.has_raw else evaluation
+            scorer = Scorer(classifier)
+            evaluation = scorer.score(self._real, scorer.summarize(self._draw_batches(generator, raw=False)))
+            raw = evaluation
+            if generator.has_raw:  # It gets no KID, which would take most of the time.
+                features = torch.cat([classifier.extract(x) for x in self._draw_batches(generator, raw=True)])
+                raw = Evaluation(**classifier.measure(self._real.features, features))
             self.evaluation = evaluation
             self.last_line |= scores(evaluation, raw, self.fid_real)
             if doubt := classifier.doubt(evaluation.num_images):
                 self.last_line["fid_doubt"] = doubt
 
-    def _score(self, scorer: Scorer, generator: FinishedGenerator, *, raw: bool) -> Evaluation:
+    def _draw_batches(self, generator: FinishedGenerator, *, raw: bool) -> Sequence[torch.Tensor]:
         images = generator.sample(self._config.evaluate_images, raw=raw)
         if not images.isfinite().all():
             raise NonFiniteError("the generated images hold NaN or infinity: training has diverged")
-        return scorer.score(self._real, scorer.summarize(torch.split(images, _BATCH_SIZE)))
+        return torch.split(images, _BATCH_SIZE)
 
     def _add_accuracy(self, classifier: Classifier, generator: FinishedGenerator) -> None:
         """Adds the test accuracy of a classifier trained on samples, and the membership test."""
