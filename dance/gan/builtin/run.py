@@ -68,8 +68,6 @@ _ONE_SHOT_RUNS = {
     "gaussians": "dance.gan.one_shot.gaussians:train",
     "moments": "dance.gan.one_shot.private.method:train",
 }
-# The engine tells this to the author of a script. The run does as it advises, or says it itself.
-_LINES_FOR_SCRIPTS = ("resumed from step", "this run has trained nothing", "rank 0 has no data")
 _LOG = logging.getLogger("dance.gan")
 
 
@@ -282,10 +280,10 @@ def _describe_session(session: Session) -> None:
 
 @contextmanager
 def _hide_engine_lines() -> Iterator[None]:
-    """The run shows its own progress."""
+    """The run shows its own progress, and does what the engine advises the author of a script."""
 
     def is_shown(record: logging.LogRecord) -> bool:
-        if is_diagnostic(record) or any(text in record.getMessage() for text in _LINES_FOR_SCRIPTS):
+        if is_diagnostic(record) or hasattr(record, "is_for_scripts"):
             return False
         return SILENT not in os.environ or record.levelno >= logging.ERROR
 

@@ -23,6 +23,7 @@ from dance.gan.noise.sectors import Sectors
 from dance.state.optimizer_states import Stateful
 
 LOG = logging.getLogger("dance.gan")
+FOR_SCRIPTS = {"is_for_scripts": True}  # the ``extra`` of a line that `dance train` leaves out
 MAIN_RANK = 0
 # Two remedies that many error messages end with.
 USE_DATA_PARALLEL = (

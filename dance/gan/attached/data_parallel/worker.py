@@ -19,7 +19,7 @@ from torch import Tensor
 from dance.distributed.devices.pcie import are_finite
 from dance.gan.attached.base import weights
 from dance.gan.attached.base.model_set import ModelSet, State
-from dance.gan.attached.base.role import LOG, MAIN_RANK, Role
+from dance.gan.attached.base.role import FOR_SCRIPTS, LOG, MAIN_RANK, Role
 from dance.gan.attached.base.rules import resolve_method
 from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.data_parallel.local_training import ConditionWatch, LocalTraining
@@ -137,7 +137,8 @@ class Worker(Role):
         if self._weight == 0:
             LOG.warning(
                 "dance.gan: rank 0 has no data, so a moving average that the loop updates stays "
-                "untrained here; give rank 0 data, or update it in g_optimizer.register_step_post_hook"
+                "untrained here; give rank 0 data, or update it in g_optimizer.register_step_post_hook",
+                extra=FOR_SCRIPTS,
             )
 
     def leave_epoch(self) -> bool:

@@ -29,7 +29,7 @@ from dance.gan.attached.base.constant_buffers import ConstantBuffers
 from dance.gan.attached.base.loaders import BatchCounts
 from dance.gan.attached.base.model_set import ModelSet
 from dance.gan.attached.base.modes import read_hyperparameters
-from dance.gan.attached.base.role import LOG, MAIN_RANK, Position, Role
+from dance.gan.attached.base.role import FOR_SCRIPTS, LOG, MAIN_RANK, Position, Role
 from dance.gan.attached.cluster.groups import Cluster
 from dance.gan.attached.saving.checkpoint_files import Checkpoint, CheckpointFiles
 from dance.gan.attached.saving.network_copies import NetworkCopies
@@ -144,7 +144,8 @@ class Checkpoints:
                 rule.load_state_dict(checkpoint.role.get(key))
         self._resumption.load_hyperparameters()
         contents = ", ".join(["networks", "optimizers", *checkpoint.objects])
-        LOG.warning(f"dance.gan: resumed from step {self.position.step} in {self._files.root}: {contents}")
+        line = f"dance.gan: resumed from step {self.position.step} in {self._files.root}: {contents}"
+        LOG.warning(line, extra=FOR_SCRIPTS)
 
     def register(self, objects: Mapping[str, Stateful]) -> None:
         """Adds ``objects`` to future checkpoints, and loads their states if the run has resumed."""
@@ -318,7 +319,8 @@ class Checkpoints:
             self._load_copies()
             LOG.warning(
                 f"dance.gan: this run has trained nothing; the checkpoints in {self._files.root} have "
-                f"{self.position.epoch} epochs already. Ask for more, or pass another folder to start anew"
+                f"{self.position.epoch} epochs already. Ask for more, or pass another folder to start anew",
+                extra=FOR_SCRIPTS,
             )
         if self._owns_sigterm():
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
