@@ -19,6 +19,7 @@ from torch.distributed.device_mesh import init_device_mesh
 
 import dance
 from dance.distributed.groups.torch_internals import get_store
+from dance.synchronous import rounds
 
 pytestmark = pytest.mark.processes
 
@@ -174,9 +175,8 @@ def list_faults(trigger, codec, habit):
     stats = script.state.stats()
     script.state.close()
     is_masked = habit in ("hook", "pruned")
-    is_rounded = is_masked or (trigger, codec) == ("members", LOW_RANK)  # its sums of factors are int8
     checks = {
-        f"errors of {errors.tolist()}": errors.max() < (INT8_ERROR if is_rounded else ROUNDING),
+        f"errors of {errors.tolist()}": errors.max() < (INT8_ERROR if is_masked else ROUNDING),
         "masked elements move": not is_masked or torch.equal(weights[0][~IS_KEPT], start[0][~IS_KEPT]),
         "too many bytes": stats["bytes_sent"] < stats["raw_bytes"] / (3 if is_masked else 8),
         "resumes differ": torch.equal(train_with_resumes(trigger, codec, habit), weights),
@@ -186,6 +186,7 @@ def list_faults(trigger, codec, habit):
 
 def run_habits(rank, trigger, codec, habits):
     logging.disable(logging.WARNING)
+    rounds._FACTOR_SUM_CODEC = "none"  # No residual keeps that rounding, so it would hide other losses.
     return [fault for habit in habits for fault in list_faults(trigger, codec, habit)]
 
 
