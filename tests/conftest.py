@@ -58,6 +58,13 @@ def _the_same_draws_in_every_run() -> None:
         torch.default_generator.manual_seed(processes.SEED)
 
 
+@pytest.fixture(autouse=True, scope="module")
+def _earlier_objects_frozen() -> None:
+    """Keeps the garbage collector, and the searches that use it, away from the objects of earlier files."""
+    gc.collect()
+    gc.freeze()
+
+
 _CURVES: dict[frozenset[str], bytes] = {}
 
 
