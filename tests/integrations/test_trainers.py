@@ -5,7 +5,8 @@ from __future__ import annotations
 import copy
 import os
 import warnings
-from functools import partial
+from functools import cache, partial
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -13,8 +14,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from docstrings import list_examples
-from processes import run_once
-from trainers import hide_deepspeed
+from trainers import at_ranks, in_host
 
 from benchmarks.outside import tcp_bytes
 from dance import PeerError
@@ -351,49 +351,48 @@ def fresh(train: Any, *args: Any) -> tuple[dict[str, Any], list[str]]:
     return found, [each for each in said if "after sync()" not in each]
 
 
-def work(rank: int, world: int) -> dict[Any, Any]:
-    import tempfile
-
-    hide_deepspeed()
-    os.environ.update(
-        RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(world), LOCAL_WORLD_SIZE=str(world)
-    )
-    if world == 4:  # two machines
-        os.environ.update(LOCAL_RANK=str(rank % 2), LOCAL_WORLD_SIZE="2", GROUP_RANK=str(rank // 2))
-    os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="0")
-    found = {}
-    with tempfile.TemporaryDirectory() as rank_folder:
-        shared = [rank_folder]
-        dist.broadcast_object_list(shared)
-        for number, (trainer, way, extras) in enumerate(CASES):
-            if world != ranks_of(extras):
-                continue
-            first, second = (Path(shared[0], f"{name} {number}") for name in ("first", "second"))
-            train = partial(fresh, TRAINERS[trainer], WAYS[way], extras)
-            found[trainer, way, extras] = train(first, None), train(second, first)
-            if (way, extras) == ("local", ""):
-                for each in first.rglob("*dance_rank1*") if rank else ():
-                    each.unlink()
-                found[trainer] = train(second.with_name(f"third {number}"), first)
-        if world == 2:
-            found |= {how: fresh(looped, how, Path(shared[0], how)) for how in LOOPS}
-            found["saved by lightning"] = fresh(saved_by_lightning, Path(shared[0], "lightning files"))
-        if world != 3:
-            return found
-        try:  # rank 2 fails, and its process ends
-            fresh(with_transformers, LOCAL, "lost", Path(shared[0], "lost"), None)
-        except (ConnectionAbortedError, PeerError) as error:
-            saved = sorted(each.name for each in Path(shared[0], "lost").glob("checkpoint-*/dance_*"))
-            found["lost"] = type(error), saved
-    return found
+def train_and_resume(rank: int, trainer: str, way: str, extras: str) -> tuple[Any, Any]:
+    train = partial(fresh, TRAINERS[trainer], WAYS[way], extras)
+    first, second = Path("first").resolve(), Path("second").resolve()
+    return train(first, None), train(second, first)
 
 
-def ranks_of(case: Any) -> int:
-    return 3 if "three" in case or case == "lost" else 4 if "lora sites" in case else 2
+def resume_without_a_file(rank: int, trainer: str) -> Any:
+    train = partial(fresh, TRAINERS[trainer], LOCAL, "")
+    first, second = Path("first").resolve(), Path("second").resolve()
+    train(first, None)
+    for path in first.rglob("*dance_rank1*") if rank else ():
+        path.unlink()
+    return train(second, first)
 
 
-def ran(case: Any) -> list[Any]:
-    return [answers[case] for answers in run_once(work, ranks_of(case))]
+def lose_a_rank(rank: int) -> tuple[type, list[str]]:
+    with pytest.raises((ConnectionAbortedError, PeerError)) as caught:
+        fresh(with_transformers, LOCAL, "lost", Path("out"), None)
+    dist.destroy_process_group()
+    return caught.type, sorted(path.name for path in Path("out").glob("checkpoint-*/dance_*"))
+
+
+def call_fresh(rank: int, train: Any, *args: Any) -> Any:
+    return fresh(train, *args, Path("out").resolve())
+
+
+def import_models() -> None:
+    for name in ("transformers.models.gpt2.modeling_gpt2", "peft"):
+        import_module(name)
+
+
+@cache
+def ran(function: Any, *args: Any, world: int = 2, site: int | None = None) -> list[Any]:
+    """Returns the result of each rank, from one run for all tests that ask."""
+    in_host(import_models)
+    return [rank.found for rank in at_ranks(function, *args, world=world, site=site)]
+
+
+def ran_case(case: tuple[str, str, str]) -> list[Any]:
+    if "sites" in case[2]:
+        return ran(train_and_resume, *case, world=4, site=2)
+    return ran(train_and_resume, *case, world=3 if "three" in case[2] else 2)
 
 
 each_case = pytest.mark.parametrize("case", CASES, ids=" ".join)
@@ -402,7 +401,7 @@ each_case = pytest.mark.parametrize("case", CASES, ids=" ".join)
 @each_case
 @pytest.mark.sampled(4)
 def test_ranks_save_evaluate_and_end_with_one_model(case) -> None:
-    one, *others = (whole["seen"] for (whole, _), _ in ran(case))
+    one, *others = (whole["seen"] for (whole, _), _ in ran_case(case))
     for other in others:
         assert {"end", f"saved {SAVED}"} <= one.keys() == other.keys()
         assert all(one[name].tobytes() == other[name].tobytes() for name in one)
@@ -411,14 +410,14 @@ def test_ranks_save_evaluate_and_end_with_one_model(case) -> None:
 
 @each_case
 def test_a_run_resumed_into_another_folder_equals_the_uninterrupted_one(case) -> None:
-    for (whole, said), (resumed, said_again) in ran(case):
+    for (whole, said), (resumed, said_again) in ran_case(case):
         assert resumed["seen"]["end"].tobytes() == whole["seen"]["end"].tobytes()
         assert said == said_again == []
 
 
 @pytest.mark.parametrize("case", [each for each in CASES if each[1] == "local"], ids=" ".join)
 def test_nothing_crosses_the_link_between_rounds(case) -> None:
-    for (whole, _), _ in ran(case):
+    for (whole, _), _ in ran_case(case):
         wire = whole["wire"]
         assert wire[1] == wire[2] == wire[3] < wire[4]
         assert wire[1] < 20_000  # the model has 280 kB
@@ -426,7 +425,7 @@ def test_nothing_crosses_the_link_between_rounds(case) -> None:
 
 @each_case
 def test_bytes_are_those_that_the_kernel_counts(case) -> None:
-    for (whole, _), _ in ran(case):
+    for (whole, _), _ in ran_case(case):
         # The trainer itself sends a few kilobytes when it starts, evaluates and saves; DDP some in each step.
         trainer_nbytes = 40_000 if case[1] == "gradients" else 20_000
         assert 0.95 * whole["counted"] <= whole["total"]
@@ -436,30 +435,31 @@ def test_bytes_are_those_that_the_kernel_counts(case) -> None:
 
 @pytest.mark.parametrize("trainer", TRAINERS)
 def test_a_checkpoint_without_the_file_of_a_rank_resumes_with_a_warning(trainer: str) -> None:
-    (one, said), (two, _) = ran(trainer)
+    (one, said), (two, _) = ran(resume_without_a_file, trainer)
     assert one["seen"]["end"].tobytes() == two["seen"]["end"].tobytes()
     assert "rank 1 lacks its own state" in said[0]
 
 
 @pytest.mark.parametrize("how", LOOPS)
 def test_loops_under_accelerate_end_with_one_model(how: str) -> None:
-    (one, said), (two, _) = ran(how)
+    (one, said), (two, _) = ran(call_fresh, looped, how)
     assert one["seen"]["end"].tobytes() == two["seen"]["end"].tobytes()
     assert (one["rounds"], said) == (LOOPS[how], [])
 
 
 def test_a_later_trainer_without_local_sgd_wraps_the_model_in_ddp() -> None:
-    assert all(run["wrapper"] == "DistributedDataParallel" for run, _ in ran("prepared again without attach"))
+    for run, _ in ran(call_fresh, looped, "prepared again without attach"):
+        assert run["wrapper"] == "DistributedDataParallel"
 
 
 def test_lightning_finds_the_files_of_all_ranks_and_reduces_after_a_skipped_batch() -> None:
-    for run, said in ran("saved by lightning"):
+    for run, said in ran(call_fresh, saved_by_lightning):
         assert run["names"] == [f"epoch=1-own=0.ckpt{end}" for end in ("", ".dance_rank0", ".dance_rank1")]
         assert (run["resumed"], run["mean"], said) == ("hpc_ckpt_1.ckpt", 0.5, [])
 
 
 def test_a_lost_rank_ends_the_others_and_leaves_the_last_checkpoint_whole() -> None:
-    (first, saved), (second, _), (lost, _) = ran("lost")
+    (first, saved), (second, _), (lost, _) = ran(lose_a_rank, world=3)
     assert issubclass(first, PeerError)
     assert issubclass(second, PeerError)
     assert lost is ConnectionAbortedError
