@@ -25,7 +25,7 @@ from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.output.folder import RunFolder
 from dance.gan.builtin.output.reports import Output
 from dance.gan.builtin.run import train
-from dance.gan.scores.scorer import Evaluation, Scorer
+from dance.gan.scores.classifier import Classifier
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 TINY = RunConfig(
@@ -44,15 +44,15 @@ TINY = RunConfig(
 
 def on_evaluation(monkeypatch: pytest.MonkeyPatch, number: int, happens: Callable[[], Any]) -> None:
     """Let something happen in the middle of an evaluation of the run; counted from 1, two a line."""
-    score, count = Scorer.score, [0]
+    measure, count = Classifier.measure, [0]
 
-    def disturbed(self: Scorer, *summaries: Any) -> Evaluation:
+    def disturbed(self: Classifier, *features: torch.Tensor) -> dict[str, Any]:
         count[0] += 1
         if count[0] == number:
             happens()
-        return score(self, *summaries)
+        return measure(self, *features)
 
-    monkeypatch.setattr(Scorer, "score", disturbed)
+    monkeypatch.setattr(Classifier, "measure", disturbed)
 
 
 def metrics(out: Path) -> list[dict[str, Any]]:
