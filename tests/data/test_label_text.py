@@ -57,6 +57,8 @@ def test_a_run_from_before_the_cleaning_keeps_its_classes(names, folders, partit
         "4",
         "--evaluate-every",
         "0",
+        "--evaluate-images",
+        "100",
     ]
     flags += ["--data", str(tmp_path / "photos"), "--partition", partition, "--out", str(out)]
     with keep_spellings():
@@ -71,7 +73,7 @@ def test_so_does_a_run_on_arrays(tmp_path):
     names = ("e\u0301rable", "pin")
     arrays = (np.random.default_rng(0).integers(0, 256, (16, 8, 8), np.uint8), np.array(names * 8))
     settings = {"d_nodes": 2, "batch_size": 4, "evaluate_every": 0, "out": str(tmp_path / "run")}
-    config = RunConfig(simulate=True, conditional=True, rounds=2, **settings)
+    config = RunConfig(simulate=True, conditional=True, rounds=2, evaluate_images=100, **settings)
     with keep_spellings():
         run(config, data=arrays)
     result = run(replace(config, resume=config.out, rounds=3), data=arrays)
@@ -120,7 +122,7 @@ def test_nodes_with_folders_and_with_a_table_number_their_classes_alike(tmp_path
     write_folders(photos / "node-1", labels)
     write_table(photos / "node-2", labels)
     write_folders(photos / "test", labels)
-    settings = {"d_nodes": 2, "batch_size": 4, "evaluate_every": 0, "out": str(tmp_path / "run")}
+    settings = {"d_nodes": 2, "batch_size": 4, "evaluate_images": 100, "out": str(tmp_path / "run")}
     config = RunConfig(
         data=str(photos), partition="folders", simulate=True, conditional=True, rounds=2, **settings
     )

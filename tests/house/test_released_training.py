@@ -70,7 +70,7 @@ def test_a_run_with_labels_from_a_table_goes_on(unpacked: Path, monkeypatch: pyt
     assert folders
     for folder in folders:
         monkeypatch.chdir(folder)
-        assert dance("train", "--resume", "run", "--rounds", 4) == 0, folder
+        assert dance("train", "--resume", "run", "--rounds", 4, "--evaluate-images", 100) == 0, folder
         generator = load_generator("run")
         assert (generator.round, list(generator.class_names)) == (4, runs.LABELS), folder
 
