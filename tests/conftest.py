@@ -111,9 +111,12 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 
 
 @pytest.hookimpl(wrapper=True, optionalhook=True)
-def pytest_xdist_auto_num_workers() -> Generator[None, int, int]:
-    """Two more than there are cores, because many tests wait for a heartbeat, a timeout or the disk."""
-    return (yield) + 2
+def pytest_xdist_auto_num_workers(config: pytest.Config) -> Generator[None, int, int]:
+    """Two more than there are cores, because many tests wait for a heartbeat, a timeout or the disk.
+
+    The smoke tests wait little, and would not repay the imports of further workers.
+    """
+    return (yield) + (0 if config.option.markexpr == "smoke" else 2)
 
 
 @pytest.hookimpl(tryfirst=True)
