@@ -39,6 +39,13 @@ def test_one_command_begins_and_goes_on(tmp_path: Path, capsys: pytest.CaptureFi
     _assert_equal_generators(tmp_path / "whole", tmp_path / "twice")
 
 
+def test_a_resume_shows_no_line_that_the_engine_has_for_scripts(tmp_path, caplog):
+    settings = {"algorithm": "standalone", "d_nodes": 1, "simulate": False, "resume": "auto"}
+    for rounds in (2, 4, 4):  # the last call trains nothing
+        assert _train(tmp_path, rounds=rounds, **settings).rounds == rounds
+    assert [record.getMessage() for record in caplog.records if record.name == "dance.gan"] == []
+
+
 def _assert_equal_generators(first: Path, second: Path) -> None:
     one, other = (checkpoint.load(checkpoint.find(out, 0), 0).tensors for out in (first, second))
     torch.testing.assert_close(one, other, rtol=0, atol=0)
