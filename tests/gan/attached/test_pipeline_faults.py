@@ -145,7 +145,7 @@ def script_that_fails(await_hub, folder, port, node, say, hear):
     if last_epoch == "in the first":
         g_adam.register_step_post_hook(lambda *_: (say("stops"), hear()))
 
-    def tell_first_wait(message, *_):
+    def tell_first_wait(message, *_, **_options):
         nonlocal has_waited
         if "rank 0 is gone;" in message and not has_waited:
             has_waited = True
