@@ -69,6 +69,8 @@ class Location:
             raise
         except Exception as error:  # some file systems connect at once
             raise to_os_error(error, self.display_url) from None
+        if self.is_web:
+            self._fs.retries = 0  # fsspec would log the URL with its secrets; a follower retries by itself
 
     def read(self, name: str) -> bytes:
         """Returns a small file."""

@@ -115,6 +115,19 @@ def test_errors_are_oserrors_without_secrets_and_change_nothing(
     assert serving.reaches(training, timeout=HANGS_S)
 
 
+@only("http")
+@pytest.mark.released
+@pytest.mark.parametrize("fault", ["503", "dropped"])
+def test_a_failed_request_logs_no_secret(place: Place, fault: str, caplog: pytest.LogCaptureFixture) -> None:
+    training, serving = Training(place), Serving(place)
+    for file in ("versions.json", ".layout", ".full"):
+        place.server.faults[file] = [fault] * 2
+    assert SECRET in place.source
+    assert serving.reaches(training, timeout=HANGS_S)
+    assert not any(place.server.faults.values())
+    assert SECRET not in caplog.text
+
+
 @only("s3", "http")
 def test_timeout_ends_the_call_and_the_download_goes_on(
     place: Place, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
