@@ -67,6 +67,21 @@ def save_and_load(folder):
     return "".join(chr(values[1]) for values in state.values())
 
 
+def make_calls_of_lists(row):
+    received, sums = [torch.zeros(1) for _ in row], [row.clone(), row[:2].clone()]
+    dist.all_to_all(received, list(row.split(1)))
+    dist.all_reduce_coalesced(sums)
+    gathered, shards = [torch.zeros(9), torch.zeros(6)], [torch.zeros(1), torch.zeros(2)]
+    with dist._coalescing_manager():
+        dist.all_gather_into_tensor(gathered[0], row)
+        dist.all_gather_into_tensor(gathered[1], row[:2])
+    with dist._coalescing_manager():
+        dist.reduce_scatter_tensor(shards[0], row)
+        dist.reduce_scatter_tensor(shards[1], row.repeat(2))
+    dist.monitored_barrier()
+    return [values.tolist() for values in (*received, *sums, *gathered, *shards)]
+
+
 def make_calls(rank, folder):
     row = torch.arange(3.0) + 10 * rank
     gathered, exchanged, share_of_sum = torch.zeros(9, dtype=torch.bfloat16), torch.zeros(3), torch.zeros(1)
@@ -93,6 +108,7 @@ def make_calls(rank, folder):
         (at_root, scattered, gather({"rank": [rank] * rank}), share(rank), share("y" * rank, 2)),
         gather(rank, pair) if rank else None,
         save_and_load(folder),
+        make_calls_of_lists(row) if torch.__version__ >= "2.13" else None,  # older gloo lacks some
     ]
 
 
@@ -106,6 +122,8 @@ def call_everywhere(rank):
     results = [make_calls(rank, "first")]
     run = script.attach()
     assert run.mean(float(rank)) == 1.0
+    with pytest.raises(ValueError, match="to_dense"):
+        dist.all_reduce(torch.ones(3).to_sparse())
     for _ in run.steps(1):
         script.learn()
         results.append(make_calls(rank, "within"))

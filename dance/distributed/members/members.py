@@ -160,9 +160,9 @@ class Members:
         broadcast or gather integers above 2^53. Other calls, and all under a trainer, go through the store. A
         small one takes one or two round trips, and goes on with a warning if a rank leaves it out.
 
-        ``dist.send``, ``dist.recv`` and ``neighbor_exchange`` are refused, and without a trainer so is
-        ``async_save``. The collectives of `dance.distributed` do not compress in these groups. Before torch
-        2.13, ``dist.new_group`` takes no ``backend``.
+        ``dist.send``, ``dist.recv``, ``neighbor_exchange`` and sums of sparse tensors are refused, and
+        without a trainer so is ``async_save``. The collectives of `dance.distributed` do not compress in
+        these groups. Before torch 2.13, ``dist.new_group`` takes no ``backend``.
 
         Raises:
             ValueError: A variable is missing, or there is a default process group already.

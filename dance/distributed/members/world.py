@@ -111,6 +111,8 @@ class World(dist.ProcessGroup):
     def allreduce(self, tensors: _Tensors, opts: Any = dist.ReduceOp.SUM) -> dist.Work:  # type: ignore[override]
         op = getattr(opts, "reduceOp", opts)
         for values in tensors:
+            if values.is_sparse:
+                raise ValueError("members: expected a dense tensor in all_reduce; pass tensor.to_dense()")
             if rounds := self._find_rounds(values, op):
                 rounds.all_reduce(values, op, self.size())
             elif self.size() == 1 or self.serves_trainer or not _is_called_by_reducer():
