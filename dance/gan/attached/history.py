@@ -15,11 +15,7 @@ from dance.gan.attached.base.rules import Method
 MAX_ROWS = 4096
 LOG_INTERVAL_S = 30.0
 _RAW_BITS = 32
-
-
-def is_diagnostic(record: logging.LogRecord) -> bool:
-    """Returns whether a `History` has logged ``record``."""
-    return record.pathname == is_diagnostic.__code__.co_filename
+_PROGRESS_LOG = logging.LoggerAdapter(LOG, {"is_progress": True})  # dance's commands show their own progress
 
 
 class History:
@@ -100,7 +96,7 @@ class History:
         """Logs the method once a batch has shown the script's noise, and again if it changes."""
         if (method := self.role.method) != self._logged_method:
             self._logged_method = method
-            LOG.warning("dance.gan: %s", method)
+            _PROGRESS_LOG.warning("dance.gan: %s", method)
 
     def _log_progress(self) -> None:
         stats = self.role.stats()
@@ -109,7 +105,7 @@ class History:
         parts = [f"step {step}", f"{rate:.2f} steps per second", f"{format_bytes(stats['bytes_sent'])} sent"]
         parts += [f"{kind} in {codec}" for kind, codec in stats["codecs"].items()]
         parts += [f"{name} {stats[name]}" for name in ("lag", "gossip_every") if name in stats]
-        LOG.warning("dance.gan: %s", ", ".join(parts))
+        _PROGRESS_LOG.warning("dance.gan: %s", ", ".join(parts))
         self._logged_s = time.monotonic()
         self._logged_step = step
 
@@ -118,7 +114,7 @@ class History:
         if self._logs and num_steps > 0:
             self._log_method()
             stats = self.role.stats()
-            LOG.warning(
+            _PROGRESS_LOG.warning(
                 f"dance.gan: in total {num_steps} steps in {time.monotonic() - self.start_s:.0f} s; rank 0 "
                 f"sent {format_bytes(stats['bytes_sent'])} of {format_bytes(stats['raw_bytes'])} uncompressed"
             )

@@ -24,7 +24,6 @@ from dance.base.transcript import SILENT
 from dance.data import ImageData
 from dance.data.sets.sources import list_dataset_names
 from dance.errors import needed_by
-from dance.gan.attached.history import is_diagnostic
 from dance.gan.builtin.config import HUB, RunConfig, under_torchrun
 from dance.gan.builtin.config.named_settings import Settings, apply_settings, list_given
 from dance.gan.builtin.config.validation import check_names, check_world_size, validate
@@ -283,7 +282,7 @@ def _hide_engine_lines() -> Iterator[None]:
     """The run shows its own progress, and does what the engine advises the author of a script."""
 
     def is_shown(record: logging.LogRecord) -> bool:
-        if is_diagnostic(record) or hasattr(record, "is_for_scripts"):
+        if hasattr(record, "is_progress") or hasattr(record, "is_for_scripts"):
             return False
         return SILENT not in os.environ or record.levelno >= logging.ERROR
 

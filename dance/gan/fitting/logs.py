@@ -65,13 +65,11 @@ class _LateFile(logging.Handler):
 
 def route_messages(out: Path, rank: int, site_names: Sequence[str]) -> None:
     """Ranks of one machine append to one file. A run goes on without a log if it cannot be written."""
-    from dance.gan.attached.history import is_diagnostic  # it loads torch
-
     names = ["hub", *site_names]
     logger = logging.getLogger("dance")
     terminal = logging.StreamHandler()
     terminal.setFormatter(_NamingFormatter("%(message)s", names))
-    terminal.addFilter(lambda record: not is_diagnostic(record))
+    terminal.addFilter(lambda record: not hasattr(record, "is_progress"))
     logger.addHandler(terminal)
     logging.raiseExceptions = False
     with suppress(OSError):
