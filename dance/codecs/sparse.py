@@ -60,13 +60,6 @@ class Sparse(Codec):
     def stochastic(self) -> bool:
         return self.dense.stochastic
 
-    def count(self, numel: int) -> int:
-        """Returns the count that the header carries for ``numel`` elements."""
-        raise NotImplementedError
-
-    def spec(self, numel: int) -> _native.Spec:
-        return self._make_spec(self.count(numel))
-
     def _make_spec(self, count: int, *, scope: int = 0, argument: float = 0.0) -> _native.Spec:
         """Returns the header's numbers for this codec and that of its values.
 
@@ -211,11 +204,8 @@ class Threshold(Sparse):
         # Unsent elements are below the threshold; sent ones leave the error of the ``values`` codec.
         return self.dense.bounded
 
-    def count(self, numel: int) -> int:
-        return 0  # unknown before an encode
-
     def spec(self, numel: int) -> _native.Spec:
-        return self._make_spec(0, argument=self.value)
+        return self._make_spec(0, argument=self.value)  # the count is unknown before an encode
 
     @classmethod
     def from_spec(cls, spec: _native.Spec, numel: int) -> Threshold:

@@ -26,25 +26,12 @@ class Generators(nn.ModuleList):
         return torch.cat(images)[owners.argsort(stable=True).argsort()]
 
 
-class _Wrapper(nn.Module):
-    """Stands for ``generator`` in `attach`. A checkpoint has the names of the generator itself."""
-
-    def __init__(self, generator: nn.Module) -> None:
-        super().__init__()
-        self.generator = generator
-
-    def state_dict(self, *args: Any, **kwargs: Any) -> Any:
-        return self.generator.state_dict(*args, **kwargs)
-
-    def load_state_dict(self, *args: Any, **kwargs: Any) -> Any:
-        return self.generator.load_state_dict(*args, **kwargs)
-
-
-class OrderedGenerator(_Wrapper):
+class OrderedGenerator(nn.Module):
     """Takes short orders, and draws their noise by ``read_orders``, so that the noise need not travel."""
 
     def __init__(self, generator: nn.Module, read_orders: Callable[[Tensor], Sequence[Tensor]]) -> None:
-        super().__init__(generator)
+        super().__init__()
+        self.generator = generator
         self._read_orders = read_orders
 
     def forward(self, orders: Tensor) -> Any:
@@ -97,7 +84,7 @@ class Weighting:
         return torch.einsum("sn,sn...->n...", slopes, gradients)
 
 
-class WeightedGenerator(_Wrapper):
+class WeightedGenerator(nn.Module):
     """Combines the verdicts of sites that order the same batch.
 
     The batch comes with an empty *form*. A site fills it in as the form's gradient, which travels with the
@@ -111,7 +98,8 @@ class WeightedGenerator(_Wrapper):
     """
 
     def __init__(self, generator: nn.Module, weighting: Weighting) -> None:
-        super().__init__(generator)
+        super().__init__()
+        self.generator = generator
         self._weighting = weighting
         self._batches: list[_Batch] = []  # since the last update
 
