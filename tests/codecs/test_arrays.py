@@ -14,6 +14,7 @@ from values import wave
 import dance
 from dance import codecs
 from dance.codecs.arrays.cupy import CupyKind
+from dance.codecs.feedback import reshard
 
 CODECS = [text for kind in codecs.CODECS for text in kind.examples]
 DTYPES = codecs.base.DTYPES
@@ -356,6 +357,24 @@ def test_momentum_changes_the_states_of_every_library_in_place(wrap: Any) -> Non
     scalar = dance.ErrorFeedback("topk:ratio=0.1", momentum=0.5)
     for _ in range(2):
         assert dance.decode(scalar.encode(np.array(1.0, np.float32), "")).shape == ()
+
+
+@pytest.mark.parametrize("wrap", [np.copy, torch.from_numpy, StandardArray, Foreign])
+@pytest.mark.parametrize("world", [1, 2, 4])
+def test_reshard_adds_the_states_of_former_ranks_in_every_library(wrap: Any, world: int) -> None:
+    former = [dance.ErrorFeedback("topk:ratio=0.1", momentum=0.9) for _ in range(3)]
+    for rank, feedback in enumerate(former):
+        feedback.encode(wrap(wave() + rank), "")
+    states = [feedback.state_dict() for feedback in former]
+    for rank in range(world):
+        feedback = dance.ErrorFeedback("topk:ratio=0.1", momentum=0.9)
+        feedback.load_state_dict(reshard(states, rank, world))
+        for read in (dance.ErrorFeedback.residual, dance.ErrorFeedback.velocity):
+            inherited = [np.from_dlpack(read(each)) for each in former[rank::world]]
+            if inherited:
+                assert np.array_equal(np.from_dlpack(read(feedback)), sum(inherited))
+            else:
+                assert read(feedback) is None
 
 
 class Narrow:
