@@ -51,6 +51,13 @@ def one_thread() -> Iterator[None]:
     torch.set_num_threads(threads)
 
 
+@pytest.fixture
+def no_export(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Runs in this process write no generator.pt2, which takes longer than a few rounds."""
+    monkeypatch.setattr("dance.gan.builtin.run.export_run", lambda *_: None)
+    monkeypatch.setattr("dance.gan.one_shot.offline.hub.export_run", lambda *_: None)
+
+
 @pytest.fixture(autouse=True, scope="module")
 def _the_same_draws_in_every_run() -> None:
     """What a test draws without a seed depends neither on chance nor on the earlier files of its worker."""

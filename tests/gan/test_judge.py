@@ -16,6 +16,7 @@ import torch
 import torch.nn.functional as F  # noqa: N812
 from PIL import Image
 from sklearn.neighbors import NearestNeighbors
+from tiers import mark_released
 from torch import Tensor
 from torchmetrics.image.kid import poly_mmd
 
@@ -95,6 +96,7 @@ def test_the_figures_of_images_are_the_oracles(shape: tuple[int, int, int], dino
             assert getattr(found, name) == pytest.approx(value, rel=1e-3)
 
 
+@pytest.mark.released
 def test_a_site_and_the_command_give_the_same_images_the_same_scores() -> None:
     train, held_out = photos(40, 0), photos(30, 1)
     samples = torch.cat([train[:12], photos(18, 2)])
@@ -280,7 +282,7 @@ def test_refusals(tmp_path: Path) -> None:
             call()
 
 
-@pytest.mark.parametrize("layout", ["split", "nodes"])
+@pytest.mark.parametrize("layout", mark_released(["split", "nodes"], "nodes"))
 def test_a_run_its_export_and_its_samples_have_the_same_figures(
     layout: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

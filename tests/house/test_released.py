@@ -151,7 +151,7 @@ def test_an_exported_generator_draws_the_same(drawn: dict[str, Any]) -> None:
     assert_same_images(images.detach(), drawn["experts"])
 
 
-@pytest.mark.usefixtures("drawn")
+@pytest.mark.usefixtures("drawn", "no_export")
 @pytest.mark.parametrize("run", ["experts", "distilled"])
 def test_experts_go_on(run: str) -> None:
     generators.write_photos()
@@ -188,6 +188,7 @@ def read_mixture(run: str) -> list[torch.Tensor]:
     return [tensors["bounds"], tensors["rests"], means, roots @ roots.mT]
 
 
+@pytest.mark.usefixtures("no_export")
 def test_offline_files_serve_the_next_step(drawn: dict[str, Any]) -> None:
     generators.write_photos()
     for words in (

@@ -28,7 +28,7 @@ from dance.gan.builtin.migration import migrate_run
 
 pytestmark = [
     pytest.mark.released,
-    pytest.mark.usefixtures("one_thread"),
+    pytest.mark.usefixtures("one_thread", "no_export"),
     pytest.mark.filterwarnings("ignore:the saved setting"),
 ]
 

@@ -147,7 +147,7 @@ def under_manual_lightning(rank: int) -> Any:
 @pytest.mark.parametrize(
     "program",
     [
-        under_transformers,
+        pytest.param(under_transformers, marks=pytest.mark.released),
         under_accelerate,
         under_accelerate_counting_every_step,
         under_lightning,

@@ -416,6 +416,7 @@ def with_accelerate(
 
 
 @pytest.mark.slow
+@pytest.mark.released
 def test_under_accelerate_a_node_returns_and_all_train_as_one() -> None:
     results, seen = direct(lose_and_return, with_accelerate, {"codec": "none"})
     check_return(results)

@@ -47,6 +47,7 @@ def fit(rank: int) -> dict[tuple[str, bool], np.ndarray]:
     return found
 
 
+@pytest.mark.released
 def test_the_loss_is_as_low_as_proved() -> None:
     """After k accelerated steps it is at most the least of loss + |weight - start|^2 / (k + 1)^2.
 

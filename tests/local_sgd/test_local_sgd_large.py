@@ -16,6 +16,7 @@ import torch.distributed as dist
 from hypothesis import given
 from hypothesis import strategies as st
 from processes import run_once, run_ranks
+from tiers import mark_released
 from torch import nn
 
 import dance
@@ -183,7 +184,7 @@ def test_windows_change_no_bit(world: int) -> None:
     assert all(all(answers["windows"]) for answers in ran(world))
 
 
-@each_world
+@pytest.mark.parametrize("world", mark_released([2, 3], 2))
 def test_factors_carry_a_change_of_low_rank(world: int) -> None:
     for answers in ran(world):
         error, sent = answers["low_rank"]

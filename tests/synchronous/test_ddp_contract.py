@@ -277,8 +277,9 @@ def compare(launcher, script, sizes, options):
     return expected, run_machines(launcher, script, sizes, options | {"under_ddp": False})
 
 
+MAIN_CASES = [("epochs", (2, 2)), ("master_weights", (2, 2)), ("skip_batch", (1, 1))]
 CASES = [
-    pytest.param(habit, sizes, marks=() if index < 2 and sizes == (2, 2) else pytest.mark.slow)
+    pytest.param(habit, sizes, marks=() if (habit, sizes) in MAIN_CASES else pytest.mark.slow)
     for index, habit in enumerate(HABITS)
     for sizes in ((1, 1), (2, 2) if index < 2 else (2, 1))
 ]

@@ -135,6 +135,7 @@ def test_too_few_nodes_save_and_end_with_an_error_and_all_resume(phase, tmp_path
 
 
 @slow
+@pytest.mark.released
 def test_too_few_nodes_wait_for_a_return_even_if_one_has_begun_a_step():
     script = Script(total=12, min_ranks=3)
     victim = replace(script, phase="between steps", at_step=AT_STEP)

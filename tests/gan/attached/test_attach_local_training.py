@@ -18,6 +18,7 @@ import torch.distributed as dist
 from own_gans import descend
 from processes import run_ranks, wait_for
 from simulated_ranks import on_gpu
+from tiers import mark_released
 from torch import nn
 from torch.nn import functional
 
@@ -325,8 +326,7 @@ def train_as_member(extra_steps, port, rank, say, hear):
     say(result)
 
 
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("extra_steps", [0, 3])
+@pytest.mark.parametrize("extra_steps", mark_released([0, 3], 0))
 def test_a_site_is_killed_and_returns_without_its_corrections(extra_steps):
     with faults.nodes(partial(train_as_member, extra_steps), 0, 1, 2) as running:
         assert running.next(2) == ["trains"]

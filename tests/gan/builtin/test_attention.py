@@ -43,6 +43,7 @@ def in_loops(x: Floats, layers: dict[str, Floats], gamma: float) -> Floats:
 
 
 @pytest.mark.parametrize(("channels", "height", "width"), [(16, 4, 6), (3, 5, 7)])
+@pytest.mark.released
 def test_attention_is_that_of_loops(channels: int, height: int, width: int) -> None:
     torch.manual_seed(1)
     block = Attention(channels).double()

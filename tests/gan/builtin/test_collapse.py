@@ -49,10 +49,10 @@ def test_the_rules(lines: list[dict[str, Any]], real: float | None, words: str |
     assert collapse.is_best(last | ({"collapsed": found} if found else {}), earlier) == best
 
 
+@pytest.mark.usefixtures("no_export")
 def test_a_collapsed_run_says_so_and_keeps_its_best_generator(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dance.gan.builtin.run.export_run", lambda *_: None)  # which takes seconds
     real = load("digits").images
 
     def sample(generator: FinishedGenerator, num_images: int, *, raw: bool = False) -> torch.Tensor:

@@ -250,6 +250,7 @@ def compared(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.mark.slow
 @pytest.mark.processes
+@pytest.mark.released
 def test_the_report_is_whole_and_needs_no_network(compared: Path) -> None:
     text = (compared / "report.html").read_text(encoding="utf-8")
     page = _Page()

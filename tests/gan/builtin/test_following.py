@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from tiers import mark_released
 
 from dance import cli
 from dance.data import ImageData, load
@@ -34,7 +35,7 @@ TINY = RunConfig(
 )
 
 
-@pytest.mark.parametrize("simulate", [True, False])
+@pytest.mark.parametrize("simulate", mark_released([True, False], True))
 def test_a_function_gets_every_new_evaluation(
     simulate: bool, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:

@@ -17,6 +17,7 @@ import pytest
 import tiny_resnet
 import torch
 from PIL import Image
+from tiers import mark_released
 from tiny_gan import d_node_of
 
 import dance
@@ -106,8 +107,7 @@ RUNS: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.usefixtures("no_pictures")
-@pytest.mark.parametrize("name", RUNS)
-@pytest.mark.sampled(1)
+@pytest.mark.parametrize("name", mark_released(RUNS, "md-gan"))
 def test_node_0_draws_the_images_of_all_nodes_and_a_resumed_run_draws_the_same(
     name: str, photos: Path, tmp_path: Path
 ) -> None:
@@ -340,12 +340,12 @@ def test_named_settings_are_kept_even_at_their_defaults() -> None:
     assert resolve(RunConfig(model="painter")).config.batch_size == 8
 
 
+@pytest.mark.usefixtures("no_export")
 def test_without_the_backbone_the_default_says_so_and_a_named_painter_is_refused(
     photos: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "resnet18.a1_in1k").mkdir()
     monkeypatch.setenv("DANCE_PRETRAINED", str(tmp_path))
-    monkeypatch.setattr("dance.gan.builtin.run.export_run", lambda *_: None)  # it takes seconds
     with pytest.raises(UnavailableError, match="lacks model"):
         run(on(photos, tmp_path / "named"))
     run(on(photos, tmp_path / "chosen", model="mlp"), choose=True)

@@ -79,6 +79,7 @@ def files(house: Path, *names: str) -> list[Path]:
     return [house / f"{name}.generator" for name in names]
 
 
+@pytest.mark.released
 def test_a_run_by_files_has_the_bits_of_one_over_a_network(house: Path, tmp_path: Path) -> None:
     assert by_hand.join(files(house, *NAMES), tmp_path / "run").missing == ()
     ours, theirs = weights(tmp_path / "run"), weights(house / "net")

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from tiers import mark_released
 from torch import Tensor
 
 from dance import cli
@@ -57,7 +58,7 @@ def shares(folder: Path) -> list[float]:
     return (torch.bincount(classes_of(generator(noise / 2)), minlength=3) / 4000).tolist()
 
 
-@pytest.mark.parametrize("conditional", [False, True])
+@pytest.mark.parametrize("conditional", mark_released([False, True], True))
 def test_a_run_draws_its_classes_on_clean_black_and_is_exported(config: RunConfig, conditional: bool) -> None:
     result = run(replace(config, conditional=conditional))
     generator, program = load_generator(result.folder), torch.export.load(result.folder / "generator.pt2")
