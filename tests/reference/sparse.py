@@ -14,6 +14,7 @@ from reference.elementwise import Uncompressed
 from reference.elias_fano import Indices
 from reference.floats import Bits, Floats, Mask, f32, finite, magnitude
 from reference.frame import Parameters
+from reference.rice import Rice
 
 
 def keys(v: Floats) -> Bits:
@@ -40,7 +41,7 @@ class Sparse:
     def of(cls, parameters: Parameters, kinds: Any) -> Sparse:
         """The codec that a header names, as far as a receiver needs it; ValueError if out of range."""
         kind = kinds.get(parameters.values)
-        if kind is None or issubclass(kind, Sparse):
+        if kind is None or issubclass(kind, (Sparse, Rice)):
             raise ValueError(parameters)
         return cls(**cls.options(parameters), values=kind.of(parameters, kinds))
 
