@@ -53,9 +53,8 @@ def one_thread() -> Iterator[None]:
 
 @pytest.fixture
 def no_export(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Runs in this process write no generator.pt2, which takes longer than a few rounds."""
+    """Runs in this process do not export their generator, which takes longer than a few rounds."""
     monkeypatch.setattr("dance.gan.builtin.run.export_run", lambda *_: None)
-    monkeypatch.setattr("dance.gan.one_shot.offline.hub.export_run", lambda *_: None)
 
 
 @pytest.fixture(autouse=True, scope="module")

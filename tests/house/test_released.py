@@ -188,7 +188,6 @@ def read_mixture(run: str) -> list[torch.Tensor]:
     return [tensors["bounds"], tensors["rests"], means, roots @ roots.mT]
 
 
-@pytest.mark.usefixtures("no_export")
 def test_offline_files_serve_the_next_step(drawn: dict[str, Any]) -> None:
     generators.write_photos()
     for words in (
