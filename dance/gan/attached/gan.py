@@ -724,10 +724,10 @@ class AttachedGan:
         if self._builder.board is not None:
             self._builder.board.pass_epoch(math.inf)
         atexit.unregister(self._close_at_exit)
-        self._patches.undo()
         try:
             self._loop.close(failed=failed)
         finally:
+            self._patches.undo()
             self._sample_norms.remove()
             self._history.close()
             self._role.close(failed=failed or self._loop.in_epoch)

@@ -69,6 +69,13 @@ class Loop:
         """The epoch that `run` would begin."""
         return self._progress.epoch + 1 if self.in_epoch else self._progress.epoch
 
+    @property
+    def has_trained_since_exit(self) -> bool:
+        """Whether rank 0 has updated the generator for sites that went on after its script left the loop."""
+        if self._exit_position is None or not self._role.trains_on_leaving:
+            return False
+        return self._progress.step > self._exit_position.started_steps
+
     def run[T](self, loader: Iterable[T], length: int | None, weight: float) -> Generator[T]:
         """Yields the batches of an epoch, and saves the networks if the loader or the communication fails.
 
@@ -259,6 +266,8 @@ class Loop:
                     self._end_epoch()
         finally:
             self.is_working = False
+            if self.has_trained_since_exit:
+                self.save_networks()
         self._exit_position = None
 
     def average_networks(self) -> None:
@@ -301,7 +310,7 @@ class Loop:
         is_between_epochs = self._first_step is None and self._exit_position is None
         if is_between_epochs:
             self._save_script_state()
-        elif self._get_position().step > self._checkpoints.position.step:
+        elif self._get_position().step > self._checkpoints.position.step or self.has_trained_since_exit:
             self._checkpoints.save(self._role, self._get_position(), is_exact=False)
 
     def save_if_due(self) -> None:

@@ -60,8 +60,8 @@ class StepWatch:
         if not self._loop.is_working and optimizer in self._joint_optimizers:
             self._check_step_outside(optimizer, has_closure=any(map(callable, (*args[1:], *kwargs.values()))))
         self._has_stepped = True
-        # Rank 0 steps its optimizer even if it has no data, and so never runs the body of the loop.
-        if not self._role.takes_data:
+        # Rank 0 steps its optimizer without running the body of the loop, if it has no data or has left.
+        if not self._role.takes_data or self._loop.has_trained_since_exit:
             self._loop.save_if_due()
 
     def _check_step_outside(self, optimizer: Optimizer, *, has_closure: bool) -> None:

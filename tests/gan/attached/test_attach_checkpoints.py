@@ -16,8 +16,10 @@ import torch
 import torch.distributed as dist
 from own_gans import BATCH, adams, d_loss, descend, mlp
 from processes import run_ranks
+from tiers import mark_released
 from torch import nn
 from torch.optim.lr_scheduler import LinearLR, OneCycleLR
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from dance.distributed.members import Members
 from dance.errors import DanceError, PeerError
@@ -26,6 +28,7 @@ from dance.gan.attached.saving import checkpoints
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 STEPS, EPOCHS, RATE = 4, 3, 0.125
+LONG_EPOCH = 12
 FORMS = {
     "g-node": {"layout": "model-parallel", "main_has_data": False},
     "main-site": {"layout": "model-parallel", "main_has_data": True},
@@ -271,6 +274,64 @@ def end_oddly_and_resume(rank, form, folder, ending):
 )
 def test_a_checkpoint_has_what_was_trained_however_the_script_ends(form, ending, step, tmp_path):
     assert run_ranks(end_oddly_and_resume, 2, form, tmp_path, ending) == [(step // STEPS, step, step)] * 2
+
+
+def leave_alone(rank, form, folder, ending):
+    """Rank 0 leaves its only loop in step 2, as a script does that catches its errors. Site 1 goes on."""
+    g, *_ = networks = make_counters()
+    gan = attach(*networks, codec="none", every=1, checkpoints=folder, **FORMS[form])
+    try:
+        for batch in gan.batches(range(LONG_EPOCH)):
+            if (rank, batch) == (0, 2):
+                break
+            if (ending, batch) == ("the site fails", LONG_EPOCH - 2):
+                raise MemoryError
+            count_step(*networks)
+        if ending == "state_dict":
+            gan.state_dict()
+    finally:
+        with suppress(PeerError):
+            gan.close()
+    return read_count(g) if rank == 0 else None
+
+
+def count_saved_steps(rank, form, folder):
+    g, *_ = networks = make_counters()
+    attach(*networks, codec="none", every=1, checkpoints=folder, **FORMS[form]).close()
+    return read_count(g) if rank == 0 else None
+
+
+def leave_alone_and_resume(rank, form, folder, ending):
+    trained_steps = None
+    with suppress(MemoryError):
+        trained_steps = leave_alone(rank, form, folder, ending)
+    return trained_steps, count_saved_steps(rank, form, folder)
+
+
+@pytest.mark.parametrize("form", ["main-site", "data-parallel"])
+@pytest.mark.parametrize("ending", mark_released(["close", "state_dict", "the site fails"], "close"))
+def test_what_the_generator_learns_after_rank_0_has_left_its_loop_is_saved(form, ending, tmp_path):
+    (trained_steps, saved_steps), _ = run_ranks(leave_alone_and_resume, 2, form, tmp_path, ending)
+    assert trained_steps >= LONG_EPOCH / 2  # data parallel rounds average the site with the idle rank
+    assert saved_steps >= trained_steps
+
+
+def copy_checkpoint_after_leaving(rank, folder):
+    """Returns the steps that rank 0 would have kept, had it been killed in the eighth."""
+    checkpoints.INTERVAL_S = 0.0
+
+    def copy_folder(optimizer, *_):
+        *_, bias = optimizer.param_groups[0]["params"]
+        if rank == 0 and round(-bias.item() / RATE) == 8:
+            shutil.copytree(folder / "0", folder / "copy")
+
+    with register_optimizer_step_post_hook(copy_folder):
+        leave_alone(rank, "main-site", folder / str(rank), "close")
+    return count_saved_steps(rank, "main-site", folder / ("copy" if rank == 0 else "1"))
+
+
+def test_a_rank_0_that_has_left_its_loop_still_saves_at_intervals(tmp_path):
+    assert run_ranks(copy_checkpoint_after_leaving, 2, tmp_path) == [7, None]
 
 
 def test_an_epoch_is_saved_before_the_script_validates(tmp_path):

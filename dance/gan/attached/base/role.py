@@ -113,7 +113,7 @@ class Role:
     skips_steps = False
     """Whether slow ranks get fewer batches than the others."""
     trains_on_leaving = False
-    """Whether `leave_epoch` applies outstanding updates to the networks."""
+    """Whether `leave_epoch` and later calls of `advance` apply the updates of other sites to the networks."""
     guard: Guard | None = None
     """At a site whose real data must not reach the generator's rank."""
     steps_after_loop = 1
