@@ -199,7 +199,7 @@ class Loop(Lockstep):
         return stats | link_stats(None)
 
     def _leave_at_exit(self) -> None:
-        self.leave(finished=not hasattr(sys, "last_value"))  # an uncaught exception sets it
+        self.leave(finished=not hasattr(sys, "last_exc"))  # an uncaught exception sets it
 
     def leave(self, *, finished: bool) -> None:
         if self._is_closed:

@@ -35,7 +35,7 @@ def release_group(work: Work) -> None:
 
 @atexit.register
 def _wait_at_exit() -> None:
-    if hasattr(sys, "last_value"):  # an uncaught exception: the peers may never make these calls
+    if hasattr(sys, "last_exc"):  # an uncaught exception: the peers may never make these calls
         return
     for work in list(_GROUPS):
         with suppress(Exception):

@@ -376,7 +376,7 @@ class Members:
             self._seat.close(partial(self._record_finish, resumable=resumable) if finished else None)
 
     def _close_at_exit(self) -> None:
-        self.close(finished=not hasattr(sys, "last_value"), resumable=True)  # an uncaught exception sets it
+        self.close(finished=not hasattr(sys, "last_exc"), resumable=True)  # an uncaught exception sets it
 
     # ----------------------------------------------------------------------------------------------- history
 

@@ -161,7 +161,7 @@ class Presence:
 
     def close(self) -> None:
         atexit.unregister(self.close)
-        if not hasattr(sys, "last_value"):  # an uncaught exception sets it
+        if not hasattr(sys, "last_exc"):  # an uncaught exception sets it
             self.siblings.leave()
         self.progress.has_left = True
         self._is_closed.set()

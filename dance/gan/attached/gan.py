@@ -707,7 +707,7 @@ class AttachedGan:
 
     def _close_at_exit(self) -> None:
         """Closes the GAN when the interpreter exits."""
-        error = getattr(sys, "last_value", None)  # which an uncaught exception sets
+        error = getattr(sys, "last_exc", None)  # which an uncaught exception sets
         try:
             self._close(failed=error is not None)
         except PeerError as failure:

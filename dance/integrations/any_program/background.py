@@ -98,7 +98,7 @@ def _register_exit_handler() -> None:
 
 def _end_tasks() -> None:
     """At exit, completes the tasks that peers need, and ends the others by closing their connections."""
-    has_crashed = hasattr(sys, "last_value")  # an uncaught exception
+    has_crashed = hasattr(sys, "last_exc")  # an uncaught exception
     if not has_crashed:
         wait_for_all([task for task in _GROUPS_BY_TASK.copy() if task.is_needed])
     if not wait_for_all(list(_GROUPS_BY_TASK), _EXIT_GRACE_S):

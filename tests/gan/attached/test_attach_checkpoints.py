@@ -103,7 +103,7 @@ def script(form, folder, has_members, port, rank, say, hear):
     try:
         result = count_steps(form, folder, members, say, hear, stops=attempt == "first")
     except (MemoryError, KeyboardInterrupt, PeerError) as error:
-        sys.last_value = error
+        sys.last_exc = error
         result = repr(error)
     atexit._run_exitfuncs()  # a forked process would skip them
     say(result)
