@@ -16,6 +16,7 @@ from own_gans import adams, d_loss, descend, mlp
 from processes import run_once, run_ranks, wait_for
 from python_codecs import Halves
 from simulated_ranks import on_gpu
+from tiers import slow_except
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 import dance
@@ -347,7 +348,7 @@ def test_a_compiled_discriminator_gets_the_same_weights():
             assert_equal_but_for_rounding(compiled, plain)
 
 
-def train_as_member(method, victim, port, rank, say, hear):
+def train_as_member(method, victim, return_step, port, rank, say, hear):
     os.environ["WORLD_SIZE"] = "3"
     members = Members(dist.TCPStore("127.0.0.1", port), rank, range(3), timeout_s=faults.SILENCE_S)
     site = Site(rank)
@@ -359,7 +360,7 @@ def train_as_member(method, victim, port, rank, say, hear):
             if (rank, gan.step) == (victim, 3):
                 say("trains")
                 hear()
-            if (rank, gan.step) == (1, 2 * STEPS):
+            if (rank, gan.step) == (1, return_step):
                 say(gan.stats()["nodes"])
                 wait_for(members.waiting)
     result = gan.step, gan.stats()["nodes"], site.read(has_generator=False).abs().max().item()
@@ -414,8 +415,9 @@ def test_a_rank_that_misses_the_end_of_a_round_loses_no_step(method):
 @pytest.mark.processes
 @pytest.mark.slow
 @pytest.mark.parametrize(("method", "victim"), [("md-gan", 2), ("fl-gan", 0), ("gossip-gan", 2)])
-def test_a_killed_rank_is_dropped_and_returns_with_the_weights_of_a_peer(method, victim):
-    with faults.nodes(partial(train_as_member, method, victim), 0, 1, 2) as running:
+@pytest.mark.parametrize("return_step", [2 * STEPS, 3 * STEPS - 1], ids=["first step", "last step"])
+def test_a_killed_rank_is_dropped_and_returns_with_the_weights_of_a_peer(method, victim, return_step):
+    with faults.nodes(partial(train_as_member, method, victim, return_step), 0, 1, 2) as running:
         running.tell(0, 0, 1, 2)
         assert running.next(victim) == ["trains"]
         running.signal(signal.SIGKILL, victim)
@@ -425,6 +427,53 @@ def test_a_killed_rank_is_dropped_and_returns_with_the_weights_of_a_peer(method,
         for step, nodes, largest_weight in running.next(0, 1, 2):
             assert (step, nodes) == (4 * STEPS, (0, 1, 2))
             assert largest_weight < 2
+
+
+def count_beside_a_hub(victim, fatal_step, port, rank, say, hear):
+    """Gossiping sites count their steps in a weight. The victim dies in the gossip after ``fatal_step``."""
+    os.environ["WORLD_SIZE"] = "3"
+    members = Members(dist.TCPStore("127.0.0.1", port), rank, range(3), timeout_s=faults.SILENCE_S)
+    networks = [torch.nn.Linear(1, 1, bias=False) for _ in range(2)]
+    count = networks[0].weight.data.zero_()
+    gan = attach(*networks, *adams(*networks), method="gossip-gan", codec="none", every=1, members=members)
+    links = gan._role._mixer.links
+    send = links.send
+
+    def send_unless_fatal(messages, **options):
+        if options.get("is_gossip") and gan.step == fatal_step:
+            say("gossips")
+            hear()
+        send(messages, **options)
+
+    if rank == victim and gan.step == 0:
+        links.send = send_unless_fatal
+    for _ in range(EPOCHS):
+        for _ in gan.batches(range(STEPS) if rank else None):
+            count += 1
+            if fatal_step < STEPS and gan.step == fatal_step + 1 and rank != victim:
+                wait_for(members.waiting)
+    say(count.item())
+    gan.close()
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("victim", slow_except([1, 2], 2))
+@pytest.mark.parametrize("fatal_step", slow_except([STEPS, EPOCHS * STEPS], EPOCHS * STEPS))
+def test_a_hub_without_data_gets_the_networks_although_a_site_dies_as_the_epoch_ends(victim, fatal_step):
+    with faults.nodes(partial(count_beside_a_hub, victim, fatal_step), 0, 1, 2) as running:
+        assert running.next(victim) == ["gossips"]
+        running.signal(signal.SIGKILL, victim)
+        assert running.next(0, 3 - victim) == [EPOCHS * STEPS] * 2
+
+
+@pytest.mark.processes
+@pytest.mark.slow
+def test_a_returning_site_takes_the_networks_of_a_gossiping_site_and_not_those_of_the_hub():
+    with faults.nodes(partial(count_beside_a_hub, 2, 2), 0, 1, 2) as running:
+        assert running.next(2) == ["gossips"]
+        running.signal(signal.SIGKILL, 2)
+        running.start(2)
+        assert running.next(0, 1, 2) == [EPOCHS * STEPS] * 3
 
 
 @pytest.mark.parametrize(

@@ -3,6 +3,9 @@
 No round ends anywhere before every rank has reported, so after a failure a rank is at most one round behind.
 It then takes that round's result from the donor, the most advanced rank. A rank that was away copies the
 donor's networks, and takes part without a row in the round that the others repeat.
+
+Under gossip only the sites have current networks. The other ranks copy those of the first site at the end of
+each epoch, and in each new group.
 """
 
 from __future__ import annotations
@@ -75,6 +78,7 @@ class Rounds:
         self._change: Change | None = None
         self._attempt: Future[None] | None = None
         self._awaits_receipts = False
+        self._has_regrouped = False  # since the end of the last round
         for tensor in (*mixer.parameters, *unstepped.list_tensors()):
             make_writable(tensor)
         self._cluster.allow_heartbeat_delay(_FIRST_ROUND_S)
@@ -153,6 +157,7 @@ class Rounds:
         # If all ranks have just joined, they go on from what they have learned of the last round.
         self._outcome = outcome if outcome.rows else self._outcome
         self._report = None
+        self._has_regrouped = False
         self.number += 1
         if outcome.rows and outcome.is_epoch_over:
             self._awaits_receipts = True
@@ -222,14 +227,22 @@ class Rounds:
         sites = outcome.site_weights
         if not sites or outcome.is_deferred or (self._mixer.is_mean and outcome.shares):
             return
-        if not outcome.shares:
+        if outcome.shares:
+            self._cluster.run(self._share_unless_regrouped)
+        else:
             self._equalize(min(sites))
-            return
-        try:
-            self._copy_networks(min(sites), [node for node in self.nodes if node not in sites])
-        except PeerError:
-            if self._cluster.recovery is None:  # otherwise the next round goes on without the lost rank
-                raise
+
+    def _share_unless_regrouped(self) -> None:
+        if not self._has_regrouped:  # otherwise `rebuild` has done it, and some ranks have gone on
+            self._copy_from_site(newcomers=())
+
+    def _copy_from_site(self, newcomers: Collection[int]) -> None:
+        """Gives the networks of the first site that has stayed to ``newcomers`` and to ranks without data."""
+        rows = {node: row for node, row in self._outcome.rows.items() if node in self.nodes}
+        sites = [node for node, row in rows.items() if row.weight > 0 and node not in newcomers]
+        idle_nodes = [node for node, row in rows.items() if row.weight == 0]
+        if sites:
+            self._copy_networks(min(sites), {*idle_nodes, *newcomers})
 
     def status(self) -> Mapping[str, int]:
         return {"round": self.number}
@@ -239,6 +252,7 @@ class Rounds:
         self._links.close()
         self.nodes = roster.nodes
         self._awaits_receipts = False
+        self._has_regrouped = True
         if roster.statuses:
             self._catch_up(roster)
         elif self._mixer.is_mean or self._cluster.start_step == 0:
@@ -255,8 +269,12 @@ class Rounds:
         group = roster.group.message_group
         max_nbytes = 4 * sum(tensor.numel() for tensor in self._models.tensors()) + _MAX_NOTES_NBYTES
         state = transfer(group, self.nodes, dict.fromkeys(behind, donor), self._export, max_nbytes)
-        if state is None:
-            return
+        if state is not None:
+            self._take_last_round(state, donor, is_new=self._links.node in newcomers)
+        if not self._mixer.is_mean:
+            self._copy_from_site(newcomers)
+
+    def _take_last_round(self, state: object, donor: int, *, is_new: bool) -> None:
         with blame_sender(donor):
             last_round = convert(state, _LastRound)
             for tensor, values in zip(self._mixer.shared, last_round.shared, strict=True):
@@ -265,7 +283,7 @@ class Rounds:
         self.number = last_round.number
         self._outcome = last_round.outcome
         self._sectors.set_weights(last_round.site_weights)
-        if self._links.node not in newcomers:
+        if not is_new:
             self._report = None
             if self._change is not None and not self._mixer.is_mean:  # it keeps its steps, without gossip
                 self._mixer.vector += self._change.values

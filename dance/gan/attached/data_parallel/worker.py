@@ -270,7 +270,8 @@ class Worker(Role):
         self.is_late = False
         num_steps = self._count_new_steps(outcome)
         self._follow_sites(outcome)
-        if self._rounds.was_away:
+        was_away = self._rounds.was_away  # sharing the networks may drop this rank, and so open another round
+        if was_away:
             self._follow_run(outcome)
         elif outcome.rows[self._rank].is_opening:
             if self._is_epoch_open:
@@ -281,7 +282,7 @@ class Worker(Role):
             self._pace = 1.0 + self._extra_steps / max(1, self._steps_since_round)
         self._extra_steps = 0
         self._steps_since_round = 0
-        return self.is_behind_run if self._rounds.was_away else outcome.is_epoch_over
+        return self.is_behind_run if was_away else outcome.is_epoch_over
 
     def _count_new_steps(self, outcome: Outcome) -> int:
         """Returns the steps that a round has brought into the shared networks."""
