@@ -12,6 +12,7 @@ import torch
 import torch.distributed as dist
 from processes import run_once, wait_for
 from sklearn.datasets import load_digits
+from tiers import slow_except
 from torch import Tensor, nn
 from torch.nn.functional import avg_pool2d, interpolate, softplus
 from torch.utils.data import DataLoader, TensorDataset
@@ -315,6 +316,41 @@ def test_a_site_dies_within_the_call_and_is_scored_again_after_its_return(method
         assert nodes.next(0, 1) == [others] * 2
         nodes.start(2)
         assert nodes.next(0, 1, 2) == [[*others, 2]] * 3
+
+
+def ask_while_rank_0_returns(options, port, node, say, hear):
+    members = join(port, node, 3)
+    gan, _, train = start(members=members, **options)
+    data = site_data(node)
+    if hear() == "first":
+        train(data)
+        if node == 0:
+            say("has trained")
+            hear()
+        train(data)
+        say(gan.stats()["nodes"])
+        wait_for(lambda: 0 in members.alive())
+        gan.ask(lambda site: site, lambda question: question)
+    answers = {}
+    questions = []
+    while not (answers or questions):
+        train(data)
+        answers = gan.ask(lambda site: -site, questions.append)
+    gan.close()
+    say(questions or sorted(answers))
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("method", slow_except(["local SGD", "synchronous"], "local SGD"))
+def test_sites_await_no_question_of_a_rank_0_that_waits_to_be_admitted(method):
+    with faults.nodes(partial(ask_while_rank_0_returns, METHODS[method]), 0, 1, 2) as nodes:
+        nodes.tell("first", 0, 1, 2)
+        assert nodes.next(0) == ["has trained"]
+        nodes.signal(signal.SIGKILL, 0)
+        assert nodes.next(1, 2) == [(1, 2)] * 2
+        nodes.start(0)
+        nodes.tell("second", 0)
+        assert nodes.next(0, 1, 2) == [[1, 2], [-1], [-2]]
 
 
 def with_late_site(port, node, say, hear):

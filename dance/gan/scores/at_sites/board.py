@@ -150,7 +150,7 @@ class Board:
 
     def _is_absent(self, peer: int) -> bool:
         members = self._members
-        if members is not None and (peer in members.lost() or peer not in members.alive()):
+        if members is not None and (peer in members.lost() or peer not in members.training()):
             return True
         [text] = self._notes.get_all([f"milestone/{peer}"]) or ["[]"]
         milestone: list[float] = json.loads(text)
