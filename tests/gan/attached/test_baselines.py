@@ -348,15 +348,17 @@ def test_a_compiled_discriminator_gets_the_same_weights():
             assert_equal_but_for_rounding(compiled, plain)
 
 
-def train_as_member(method, victim, return_step, port, rank, say, hear):
+def train_as_member(method, victim, return_step, port, rank, say, hear, **options):
     os.environ["WORLD_SIZE"] = "3"
     members = Members(dist.TCPStore("127.0.0.1", port), rank, range(3), timeout_s=faults.SILENCE_S)
     site = Site(rank)
     site.write(site.read() + 10 * hear())
-    gan = attach(site.g, site.d, *site.optimizers, method=method, every=EVERY, members=members)
+    gan = attach(site.g, site.d, *site.optimizers, method=method, every=EVERY, members=members, **options)
     for _ in range(gan.epoch, 4):
         for step, fake in gan.samples(range(STEPS), inputs=lambda step: site.draw(step, 4)):
             site.train(step, fake)
+            if gan.is_late:
+                continue
             if (rank, gan.step) == (victim, 3):
                 say("trains")
                 hear()
@@ -414,10 +416,16 @@ def test_a_rank_that_misses_the_end_of_a_round_loses_no_step(method):
 
 @pytest.mark.processes
 @pytest.mark.slow
-@pytest.mark.parametrize(("method", "victim"), [("md-gan", 2), ("fl-gan", 0), ("gossip-gan", 2)])
+@pytest.mark.parametrize(
+    ("method", "victim", "extra_steps"),
+    [("md-gan", 2, 0), ("fl-gan", 0, 0), ("fl-gan", 2, 2), ("gossip-gan", 2, 0)],
+)
 @pytest.mark.parametrize("return_step", [2 * STEPS, 3 * STEPS - 1], ids=["first step", "last step"])
-def test_a_killed_rank_is_dropped_and_returns_with_the_weights_of_a_peer(method, victim, return_step):
-    with faults.nodes(partial(train_as_member, method, victim, return_step), 0, 1, 2) as running:
+def test_a_killed_rank_is_dropped_and_returns_with_the_weights_of_a_peer(
+    method, victim, extra_steps, return_step
+):
+    train = partial(train_as_member, method, victim, return_step, extra_steps=extra_steps)
+    with faults.nodes(train, 0, 1, 2) as running:
         running.tell(0, 0, 1, 2)
         assert running.next(victim) == ["trains"]
         running.signal(signal.SIGKILL, victim)

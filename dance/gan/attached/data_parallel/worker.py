@@ -153,6 +153,7 @@ class Worker(Role):
         """Runs a round if one is due. A rank that ``is_done`` still trains on until all ranks are."""
         self._follow_conditions()
         may_train_on = self.options.extra_steps > 0 and self._sends_weights and not self._has_reported_done
+        may_train_on &= not self.was_absent  # the others may have had their last round with extra steps
         with self._rounds.outside_script():
             is_epoch_over = self._advance(is_done=is_done, may_train_on=may_train_on)
         if is_epoch_over:
