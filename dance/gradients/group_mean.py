@@ -15,7 +15,6 @@ from dance.base import slurm
 from dance.base.snapshot import HasRankState
 from dance.distributed.devices.streams import Stopwatch
 from dance.distributed.engine.totals import Totals
-from dance.distributed.groups.connections import link_stats
 from dance.distributed.groups.meters import GroupLink
 from dance.distributed.groups.settings_check import check_same, common_seed, describe_codec
 from dance.distributed.work import Work
@@ -61,11 +60,6 @@ class GroupMean(GradientMean, HasRankState):
         self._projected_nbytes = 0  # what factors have saved before their collectives
         if report:
             weakref.finalize(self, self.pace.end)  # also at exit
-
-    @property
-    def bits(self) -> float | None:
-        """The present rate; None unless the codec is "lowrank"."""
-        return (self.codec.bits or self.low_rank.rate.bits) if isinstance(self.codec, LowRankCodec) else None
 
     def describe_codec(self) -> str:
         return describe_codec(str(self.codec) if isinstance(self.codec, LowRankCodec) else self.codec)
@@ -185,6 +179,5 @@ class GroupMean(GradientMean, HasRankState):
         totals = self._totals.read()
         totals["raw_bytes"] += self._projected_nbytes
         if isinstance(self.codec, LowRankCodec):
-            totals |= self.low_rank.describe_setting(self.codec)
             totals["outliers"] = self.low_rank.num_outliers
-        return totals | self.pace.stats() | link_stats(group=None)
+        return totals | self.read_figures()

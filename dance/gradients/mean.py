@@ -21,6 +21,7 @@ from dance.distributed.devices.device_packets import coding_device
 from dance.distributed.devices.staging import copy_to_host
 from dance.distributed.engine.buffers import make_placeholder
 from dance.distributed.engine.call_stats import NonFiniteCalls
+from dance.distributed.groups.connections import link_stats
 from dance.lowrank.budget import Budget
 from dance.lowrank.discards import DiscardSnapshot, DiscardWatch
 from dance.lowrank.look_ahead import LookAhead, LookAheadSnapshot
@@ -31,7 +32,7 @@ from dance.lowrank.peers import Peers
 from dance.lowrank.planner import Gradients
 from dance.lowrank.reducer import Reducer, ReducerSnapshot
 from dance.lowrank.rollback import RollbackWatch
-from dance.lowrank.settings import LowRankCodec, is_low_rank
+from dance.lowrank.settings import LowRankCodec, Setting, is_low_rank, may_be_late
 from dance.pace.report import Pace
 
 _LOG = logging.getLogger("dance.lowrank")
@@ -305,6 +306,16 @@ class GradientMean:
     # ----------------------------------------------------------------------------------------------- lowrank
 
     @property
+    def setting(self) -> Setting:
+        """The setting that the rate has chosen last."""
+        return Setting(self.low_rank.rate.bits, self.low_rank.rate.wait)
+
+    @property
+    def bits(self) -> float | None:
+        """The present rate; None unless the codec is "lowrank"."""
+        return (self.codec.bits or self.setting.bits) if isinstance(self.codec, LowRankCodec) else None
+
+    @property
     def floor_bits(self) -> float:
         """The lowest automatic rate of a step that waits for everything."""
         return self.budget.choose_floor_bits(under_muon=self._follows_muon)
@@ -370,6 +381,17 @@ class GradientMean:
         self.residuals.touch(keys)
         self.residuals.save(keys, None)  # `forget_step` must know the keys; "lowrank" keeps no copies
         return residuals
+
+    # -------------------------------------------------------------------------------------------- statistics
+
+    def read_figures(self) -> dict[str, Any]:
+        """Returns the statistics of the codec, the pace and the links. Each channel counts its own bytes."""
+        figures: dict[str, Any] = {}
+        if self.bits is not None:
+            figures["bits"] = self.bits
+        if may_be_late(self.codec):
+            figures["wait"] = self.setting.wait if self.codec.wait == "auto" else self.codec.wait
+        return figures | self.pace.stats() | link_stats(group=None)
 
     # ---------------------------------------------------------------------------------------------- snapshot
 

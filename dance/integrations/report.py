@@ -13,7 +13,6 @@ from dance.base.snapshot import rank_and_world
 from dance.base.transcript import announce
 from dance.base.write_text import format_bytes
 from dance.ddp import CompressionState
-from dance.distributed.groups.connections import link_stats
 from dance.distributed.groups.settings_check import describe_codec
 from dance.fsdp import Compression
 from dance.integrations.options import RECOMMENDED
@@ -84,13 +83,10 @@ def collect_figures(state: State) -> dict[str, Any]:
     if isinstance(state, LocalSGD):
         figures = state.stats()
     else:
-        figures = {"codec": state.describe_codec(), **link_stats(group=None)}
-        if isinstance(state.codec, LowRankCodec):
-            figures |= state.low_rank.describe_setting(state.codec)
+        figures = {"codec": state.describe_codec(), **state.read_figures()}
         totals = state.stats()
         figures["bytes_sent"] = int(totals["bytes_sent"])
         figures["ddp_bytes"] = int(totals["raw_bytes"])
-        figures |= state.pace.stats()
     return {name: value for name, value in figures.items() if value is not None}
 
 

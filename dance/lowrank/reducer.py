@@ -111,13 +111,6 @@ class Reducer:
         """The encoding of this step. If it is plain, the caller sends the gradients itself."""
         return choose_encoding(self.rate.bits)
 
-    def describe_setting(self, codec: LowRankCodec) -> dict[str, float]:
-        """Returns the present "bits" under ``codec``, and "wait" if it has that option."""
-        figures = {"bits": codec.bits or self.rate.bits}
-        if codec.wait != 1.0:
-            figures["wait"] = self.rate.wait if codec.wait == "auto" else codec.wait
-        return figures
-
     def begin_step(
         self, settings: LowRankCodec, outlook: Outlook, peers: Peers, device: torch.device
     ) -> None:

@@ -12,12 +12,10 @@ import warnings
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from dance.distributed.groups.connections import link_stats
 from dance.distributed.groups.model_tensors import digest
 from dance.distributed.members import Members
 from dance.distributed.recovery import AbortError, Recovery
 from dance.gradients.scalers import find_stepping_scaler
-from dance.lowrank.settings import LowRankCodec, may_be_late
 from dance.synchronous.catch_up import catch_up
 from dance.synchronous.lockstep import Lockstep
 from dance.synchronous.state_transfer import describe_unsendable
@@ -187,16 +185,12 @@ class Loop(Lockstep):
 
     def stats(self) -> dict[str, object]:
         mean, *_ = self.state.means.values()
-        stats: dict[str, object] = {
+        return {
             "steps_by_node": dict(sorted(self.state.steps_by_node.items())),
             **vars(self.team.traffic),
             "codec": mean.describe(),
+            **mean.read_figures(),
         }
-        if isinstance(mean.codec, LowRankCodec):
-            stats["bits"] = mean.codec.bits or mean.setting.bits
-        if may_be_late(mean.codec):
-            stats["wait"] = mean.setting.wait
-        return stats | link_stats(None)
 
     def _leave_at_exit(self) -> None:
         self.leave(finished=not hasattr(sys, "last_exc"))  # an uncaught exception sets it

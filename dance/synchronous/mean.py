@@ -95,8 +95,7 @@ class RoundMean(GradientMean):
 
     @property
     def setting(self) -> Setting:
-        """The present setting of "lowrank"."""
-        return self._restart_setting or Setting(self.low_rank.rate.bits, self.low_rank.rate.wait)
+        return self._restart_setting or super().setting
 
     def describe(self) -> str:
         """Returns the codec, with the present setting if it is "lowrank"."""

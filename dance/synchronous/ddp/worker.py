@@ -395,7 +395,7 @@ class Worker:
 
     def stats(self) -> dict[str, object]:
         figures = {} if self._loop is None else self._loop.stats()
-        return {"steps": self.state.step, "nodes": self.nodes, **figures, **self.state.pace.stats()}
+        return {"steps": self.state.step, "nodes": self.nodes, **figures}
 
     def state_dict(self) -> WorkerState:
         """Returns the state after `steps_done`."""
