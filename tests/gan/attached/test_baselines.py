@@ -438,7 +438,10 @@ def test_a_killed_rank_is_dropped_and_returns_with_the_weights_of_a_peer(
 
 
 def count_beside_a_hub(victim, fatal_step, port, rank, say, hear):
-    """Gossiping sites count their steps in a weight. The victim dies in the gossip after ``fatal_step``."""
+    """Gossiping sites count their steps in a weight. The victim dies in the gossip after ``fatal_step``.
+
+    If that is within the first epoch, the other site awaits its return.
+    """
     os.environ["WORLD_SIZE"] = "3"
     members = Members(dist.TCPStore("127.0.0.1", port), rank, range(3), timeout_s=faults.SILENCE_S)
     networks = [torch.nn.Linear(1, 1, bias=False) for _ in range(2)]
@@ -459,6 +462,7 @@ def count_beside_a_hub(victim, fatal_step, port, rank, say, hear):
         for _ in gan.batches(range(STEPS) if rank else None):
             count += 1
             if fatal_step < STEPS and gan.step == fatal_step + 1 and rank != victim:
+                say("goes on")
                 wait_for(members.waiting)
     say(count.item())
     gan.close()
@@ -480,6 +484,7 @@ def test_a_returning_site_takes_the_networks_of_a_gossiping_site_and_not_those_o
     with faults.nodes(partial(count_beside_a_hub, 2, 2), 0, 1, 2) as running:
         assert running.next(2) == ["gossips"]
         running.signal(signal.SIGKILL, 2)
+        assert running.next(1) == ["goes on"]
         running.start(2)
         assert running.next(0, 1, 2) == [EPOCHS * STEPS] * 3
 
