@@ -132,5 +132,5 @@ class LoaderLengths:
         if time.monotonic() > self._changed_s + _GRACE_S:
             awaited_ranks.difference_update(self._length_texts)
         if self._members is not None:
-            awaited_ranks.intersection_update(self._members.alive())
+            awaited_ranks.intersection_update(self._members.training())
         return sorted(awaited_ranks)

@@ -14,6 +14,7 @@ import simulated_gpu
 import torch
 import torch.distributed as dist
 from own_gans import BATCH, adams, d_loss, descend, mlp
+from processes import wait_for
 
 from dance.distributed.members import Members
 from dance.errors import PeerError
@@ -115,3 +116,25 @@ def test_sites_say_that_the_g_node_is_lost():
         go_on(running, 0, lambda: running.signal(signal.SIGKILL, 0))
         for message in running.next(1, 2, 3):
             assert "G-Node (rank 0) was lost" in message
+
+
+def measure_epoch(port, rank, say, hear):
+    """Site 2 dies before it has told the length of its loader, and is back before the others ask."""
+    os.environ["WORLD_SIZE"] = "3"
+    members = Members(dist.TCPStore("127.0.0.1", port), rank, range(3), timeout_s=faults.SILENCE_S)
+    networks = mlp(2, 2), mlp(2, 1)
+    gan = attach(*networks, *adams(*networks), members=members)
+    say("has attached")
+    if rank == 2:
+        hear()
+    wait_for(members.waiting)
+    say(len(gan.batches(range(3 + rank))))
+    hear()
+
+
+def test_the_length_of_an_epoch_awaits_no_site_that_waits_to_be_admitted():
+    with faults.nodes(measure_epoch, 0, 1, 2) as running:
+        running.next(0, 1, 2)
+        running.signal(signal.SIGKILL, 2)
+        running.start(2)
+        assert running.next(0, 1) == [4, 4]
